@@ -25,7 +25,8 @@ fn weights(dtype: DType, elements: usize) -> Vec<u8> {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (state >> 48) as u8
     };
-    let (mut block, mut values) = (vec![0; dtype.block_bytes()], vec![0.0; dtype.block_len()]);
+    let mut block = vec![0; dtype.block_bytes()];
+    let mut values = vec![0.0; dtype.block_len()];
     let mut some = Vec::new();
     while some.len() < 4099 * block.len() {
         block.fill_with(&mut next);
@@ -56,7 +57,8 @@ fn main() {
         return attention();
     }
     let mut sweep = ReadSweep::new(THREADS).unwrap();
-    let (outs, cols) = (14336usize, 4096usize);
+    let outs = 14336usize;
+    let cols = 4096usize;
     println!("matmul: input rows × {cols}, weights {outs} × {cols}");
     for dtype in TYPES {
         if !dtype.to_string().contains(&filter) {

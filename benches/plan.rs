@@ -114,7 +114,8 @@ fn main() {
                 times.saturating_record(start.elapsed().as_nanos() as u64);
             }
             let ms = |ns: u64| ns as f64 / 1e6;
-            let (p50, p99) = (times.value_at_quantile(0.5), times.value_at_quantile(0.99));
+            let p50 = times.value_at_quantile(0.5);
+            let p99 = times.value_at_quantile(0.99);
             println!("{requests:>16} {moves:>6} {:>8.3} {:>8.3} {:>8.3}", ms(p50), ms(p99), ms(times.max()));
         }
     }

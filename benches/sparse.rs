@@ -59,7 +59,8 @@ fn setup(dir: &Path, tokens: usize) -> Setup {
 /// Writes random blocks to the disk cache, under the names of `tokens`.
 fn write_cache(files: &ModelFiles, dir: &Path, tokens: &[u32]) {
     let cluster = setup(dir, 2 * tokens.len()).start(files);
-    let (pool, fingerprint) = (cluster.node.pool().unwrap(), cluster.node.identity().unwrap().blocks);
+    let pool = cluster.node.pool().unwrap();
+    let fingerprint = cluster.node.identity().unwrap().blocks;
     fill(pool).unwrap();
     let mut chain = Chain::new(BlockHash::root(&fingerprint, Salt::NONE), pool.shape().block_tokens as usize);
     chain.extend(tokens);
@@ -104,7 +105,8 @@ fn decode(files: &ModelFiles, dir: &Path, tokens: &[u32]) -> [f64; 2] {
     let cluster = setup(dir, LOCAL_TOKENS + index_tokens).start(files);
     let _lender = MemoryNode::join(&cluster, 2 * tokens.len() * shape.token_bytes());
     until("the memory-only node", || cluster.node.stats().reach_tokens > tokens.len() + OUTPUT_TOKENS);
-    let (mut stream, mut times) = (cluster.submit(tokens.to_vec(), OUTPUT_TOKENS, false), Vec::new());
+    let mut stream = cluster.submit(tokens.to_vec(), OUTPUT_TOKENS, false);
+    let mut times = Vec::new();
     while let Some(output) = stream.blocking_next() {
         match output {
             EngineOutput::Token { .. } => times.push(Instant::now()),
@@ -136,7 +138,8 @@ fn main() {
             continue;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (files, tokens) = (model(dir.path(), model_type), prompt(1, CONTEXTS[1] + 1));
+        let files = model(dir.path(), model_type);
+        let tokens = prompt(1, CONTEXTS[1] + 1);
         write_cache(&files, dir.path(), &tokens);
         let [short, long] = CONTEXTS.map(|context| {
             let [creditor, step] = decode(&files, dir.path(), &tokens[..=context]);

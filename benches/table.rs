@@ -250,7 +250,8 @@ fn round<T: Table + 'static>(mix: Mix, histogram: Option<&Mutex<Histogram<u64>>>
     let done: Vec<(u64, Duration)> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS as u32)
             .map(|thread_id| {
-                let (table, start) = (table.clone(), &start);
+                let table = table.clone();
+                let start = &start;
                 let program = program(mix, thread_id.into());
                 scope.spawn(move || {
                     let mut held = Vec::with_capacity(BLOCKS as usize);

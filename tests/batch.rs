@@ -66,7 +66,8 @@ impl Case {
 
     #[track_caller]
     fn refuses(&self, args: &[&str], reason: &str) {
-        let (before, (has_succeeded, log)) = (self.records(), self.run(args));
+        let before = self.records();
+        let (has_succeeded, log) = self.run(args);
         assert!(!has_succeeded && log.contains(reason), "{log}");
         assert_eq!(self.records(), before);
     }
@@ -173,7 +174,8 @@ fn a_run_keeps_within_the_limits_of_its_key() {
 #[test]
 fn plain_lines_run_and_a_file_of_errors_fails() {
     let case = Case::new();
-    let (model, input) = (case.model("a", 1), case.0.path().join("in.jsonl"));
+    let model = case.model("a", 1);
+    let input = case.0.path().join("in.jsonl");
     fs::write(&input, "{\"prompt\": [1], \"max_tokens\": 1, \"temperature\": -1}\n{\"text\": \"a\"}\n").unwrap();
     let (has_succeeded, log) = case.run(&[&model]);
     assert!(!has_succeeded && log.contains("every request has failed"), "{log}");
@@ -195,7 +197,8 @@ fn plain_lines_run_and_a_file_of_errors_fails() {
 #[test]
 fn a_run_at_a_url_follows_the_weights_that_a_trainer_loads() {
     let case = Case::new();
-    let (old, new) = (case.model("old", 1), case.model("new", 2));
+    let old = case.model("old", 1);
+    let new = case.model("new", 2);
     case.requests(1, None);
     let first = case.succeeds(&[&new]);
     let node = Node::start(old.as_ref(), &name(), 512, None, &["--enable-training-api"]);
@@ -207,8 +210,10 @@ fn a_run_at_a_url_follows_the_weights_that_a_trainer_loads() {
 
 #[test]
 fn requests_for_an_adapter_run_only_on_that_adapter() {
-    let (case, (_, dir)) = (Case::new(), golden(LLAMA));
-    let (base, module) = (dir.path().to_str().unwrap(), format!("sql={}", adapters::path(LLAMA, "a").display()));
+    let case = Case::new();
+    let (_, dir) = golden(LLAMA);
+    let base = dir.path().to_str().unwrap();
+    let module = format!("sql={}", adapters::path(LLAMA, "a").display());
     let node = Node::start(dir.path(), &name(), 512, None, &["--enable-lora", "--served-model-name", "base"]);
     case.requests(1, Some("sql"));
     case.refuses(&[base, "--enable-lora"], NOT_ON_BASE);
@@ -226,11 +231,13 @@ fn requests_for_an_adapter_run_only_on_that_adapter() {
 
 #[test]
 fn the_output_of_an_earlier_release_resumes() {
-    let (case, sample) = (Case::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/batch-0.3.0"));
+    let case = Case::new();
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/batch-0.3.0");
     ["in.jsonl", "out.jsonl"]
         .iter()
         .for_each(|file| _ = fs::copy(sample.join(file), case.0.path().join(file)).unwrap());
-    let (earlier, (has_succeeded, log)) = (case.records(), case.run(&[&case.model("tiny", 1)]));
+    let earlier = case.records();
+    let (has_succeeded, log) = case.run(&[&case.model("tiny", 1)]);
     assert!(has_succeeded && log.contains("4/4 done, 1 failed; 1 in this run"), "{log}");
     assert_eq!(case.records()[..3], earlier);
 }

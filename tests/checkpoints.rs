@@ -75,7 +75,8 @@ fn kv_scales_do_not_change_what_a_model_computes() {
 
 #[test]
 fn kv_scales_bring_large_keys_and_values_into_the_range_of_fp8() {
-    let (model, dirs) = (golden("llama2-mha"), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let model = golden("llama2-mha");
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let expected = logits(&model, &model.open(dirs[0].path(), DType::F32), KvDtype::Fp8);
     let large = edited(&model, dirs[1].path(), |tensors| {
         for (projection, exponent) in [("q_proj", -10), ("k_proj", 10), ("v_proj", 12), ("o_proj", -12)] {
@@ -116,7 +117,8 @@ fn rearrange(files: &ModelFiles, arrangement: ExpertTensors, tensors: &mut Tenso
     let ModelFiles { config, params, .. } = files;
     let changed = OptionalParams { naming: Naming { experts: arrangement, ..params.naming }, ..*params };
     let in_file = |name: String| name.replacen("model.", params.naming.root.unwrap_or("model."), 1);
-    let (mut expected, mut stored) = (Vec::new(), Tensors::new());
+    let mut expected = Vec::new();
+    let mut stored = Tensors::new();
     for (param, (rows, cols)) in params.all(config) {
         let Param::Layer(layer, of) = param else { continue };
         let Some(mixture) = config.experts(layer).filter(|_| of.expert().is_some()) else { continue };
@@ -160,7 +162,8 @@ fn each_family_loads_each_arrangement_of_its_experts() {
             false => vec![ExpertTensors::Stacked(module, ["up_proj", "down_proj"])],
         };
         for arrangement in separate.map(|names| ExpertTensors::Separate(module, names)).into_iter().chain(joined) {
-            let (dir, mut expected) = (tempfile::tempdir().unwrap(), Vec::new());
+            let dir = tempfile::tempdir().unwrap();
+            let mut expected = Vec::new();
             let usual = model.open(dir.path(), DType::F32);
             tensors::edit(dir.path(), |tensors| expected = rearrange(&usual, arrangement, tensors));
             let files =
@@ -182,7 +185,8 @@ type Tensor = (Dtype, Vec<usize>, Vec<u8>);
 fn quantize_experts(format: &str, tensors: &mut Stored) {
     let mut random = ChaCha8Rng::seed_from_u64(1);
     for (name, (_, shape, _)) in Vec::from_iter(tensors.extract_if(.., |name, _| name.contains(".experts."))) {
-        let (rows, cols) = (shape[0], shape[1]);
+        let rows = shape[0];
+        let cols = shape[1];
         let mut add = |end: &str, dtype: Dtype, shape: &[usize]| {
             let element = |_| match dtype {
                 Dtype::F32 => random.random_range(0.01f32..0.03).to_le_bytes().to_vec(),
@@ -304,7 +308,8 @@ fn tensors_that_cannot_change_the_result_are_ignored() {
 
 #[test]
 fn mixtral_loads_with_the_module_names_of_transformers_5() {
-    let (model, dir) = (golden("mixtral"), tempfile::tempdir().unwrap());
+    let model = golden("mixtral");
+    let dir = tempfile::tempdir().unwrap();
     let files = edited(&model, dir.path(), |tensors| {
         let renamed = |(name, tensor): (String, _)| (name.replace("block_sparse_moe", "mlp"), tensor);
         *tensors = std::mem::take(tensors).into_iter().map(renamed).collect();
@@ -315,7 +320,8 @@ fn mixtral_loads_with_the_module_names_of_transformers_5() {
 /// Turns each of `[experts, out, in]` into `[experts, in, out]`.
 fn transpose_experts(tensors: &mut Tensors) {
     for (shape, values) in tensors.values_mut().filter(|(shape, _)| shape.len() == 3) {
-        let (outs, ins) = (shape[1], shape[2]);
+        let outs = shape[1];
+        let ins = shape[2];
         let transposed = |expert: &[f32]| Vec::from_iter((0..outs * ins).map(|at| expert[at % outs * ins + at / outs]));
         *values = values.chunks(outs * ins).flat_map(transposed).collect();
         shape.swap(1, 2);
@@ -391,7 +397,8 @@ fn mistral_large_4_loads_as_it_is_published() {
         kv_a_proj_with_mqa=wkv_a_with_mqa kv_a_layernorm=kv_a_norm kv_b_proj=wkv_b softmax_scaling.scale=ssmax_scaling.s \
         softmax_scaling.bias=ssmax_scaling.b gate_proj=w1 down_proj=w2 up_proj=w3 mlp.w=feed_forward.w mlp.= \
         weight_scale_inv=qscale_weight";
-    let (model, dir) = (golden("mistral-large4"), tempfile::tempdir().unwrap());
+    let model = golden("mistral-large4");
+    let dir = tempfile::tempdir().unwrap();
     synth::synth_fp8_to(dir.path(), &model.config, model.seed, synth::Scaling::Block).unwrap();
     let expected = logits(&model, &load::open(dir.path()).unwrap(), KvDtype::F32);
     tensors::edit_stored(dir.path(), |tensors| {
@@ -405,7 +412,8 @@ fn mistral_large_4_loads_as_it_is_published() {
         }
         tensors.insert("mtp_dspark.backbone.norm.weight".into(), tensors["norm.weight"].clone());
     });
-    let (at, shard) = (|name: &str| dir.path().join(name), "consolidated-00001-of-00001.safetensors");
+    let at = |name: &str| dir.path().join(name);
+    let shard = "consolidated-00001-of-00001.safetensors";
     std::fs::rename(at("model.safetensors"), at(shard)).unwrap();
     let index = json!({"weight_map": {"norm.weight": shard}});
     std::fs::write(at("consolidated.safetensors.index.json"), index.to_string()).unwrap();
@@ -437,8 +445,8 @@ fn dequantize_fp4(tensors: &mut Stored) {
     let packed = Vec::from_iter(tensors.iter().filter(|(_, it)| it.0 == Dtype::I8).map(|(name, _)| name.clone()));
     assert!(!packed.is_empty());
     for name in packed {
-        let (exponents, (_, shape, bytes)) =
-            (tensors.remove(&name.replace("weight", "scale")).unwrap().2, &tensors[&name]);
+        let exponents = tensors.remove(&name.replace("weight", "scale")).unwrap().2;
+        let (_, shape, bytes) = &tensors[&name];
         let value = |(index, code): (usize, u8)| {
             let sign = if code < 8 { 1.0 } else { -1.0 };
             sign * MAGNITUDES[usize::from(code & 7)] * 2f32.powi(i32::from(exponents[index / 32]) - 127)
@@ -451,7 +459,8 @@ fn dequantize_fp4(tensors: &mut Stored) {
 
 #[test]
 fn deepseek_v4_loads_as_it_is_published_with_fp4_experts_and_beside_a_tower() {
-    let (mut model, dir) = (golden("deepseek-v4"), tempfile::tempdir().unwrap());
+    let mut model = golden("deepseek-v4");
+    let dir = tempfile::tempdir().unwrap();
     let fields =
         json!({"expert_dtype": "fp4", "vision_n_layers": 2, "vision_rope_theta": 1e4, "num_nextn_predict_layers": 1});
     model.config.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
@@ -480,7 +489,8 @@ fn deepseek_v4_loads_as_it_is_published_with_fp4_experts_and_beside_a_tower() {
 
 #[test]
 fn deepseek_v4_loads_as_transformers_saves_it_unless_its_table_names_an_unknown_expert() {
-    let (model, dir) = (golden("deepseek-v4"), tempfile::tempdir().unwrap());
+    let model = golden("deepseek-v4");
+    let dir = tempfile::tempdir().unwrap();
     drop(model.open(dir.path(), DType::F32));
     synth::write_tokenizer(dir.path(), 320).unwrap();
     tensors::edit_stored(dir.path(), |tensors| {
@@ -498,7 +508,8 @@ fn deepseek_v4_loads_as_transformers_saves_it_unless_its_table_names_an_unknown_
 
 #[test]
 fn more_indexers_than_a_block_has_room_for_are_refused() {
-    let (mut config, dir) = (golden("mistral-large4").config.clone(), tempfile::tempdir().unwrap());
+    let mut config = golden("mistral-large4").config.clone();
+    let dir = tempfile::tempdir().unwrap();
     (config["index_head_dim"], config["indexer_types"]) = (json!(64), json!(vec!["full"; 5]));
     synth::synth_to(dir.path(), &config, 1, DType::F32).unwrap();
     synth::write_tokenizer(dir.path(), 320).unwrap();
@@ -510,7 +521,8 @@ fn more_indexers_than_a_block_has_room_for_are_refused() {
 
 #[test]
 fn a_prompt_may_have_tokens_that_the_lm_head_lacks() {
-    let (model, dir) = (golden("apertus1.5"), tempfile::tempdir().unwrap());
+    let model = golden("apertus1.5");
+    let dir = tempfile::tempdir().unwrap();
     let config = model.open(dir.path(), DType::F32).config;
     synth::write_tokenizer(dir.path(), config.input_vocab()).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -575,7 +587,8 @@ fn the_stored_constants_of_an_n_gram_hash_must_follow_from_the_configuration() {
         Ok::<_, String>(difference_to_golden(&model, &logits(&model, &files, KvDtype::F32)))
     };
     // As transformers computes them.
-    let (multipliers, head_rows) = ([25912437101140037, 21043097849633001, 26491075874708125], [101, 103, 107, 109]);
+    let multipliers = [25912437101140037, 21043097849633001, 26491075874708125];
+    let head_rows = [101, 103, 107, 109];
     assert!(with(multipliers, head_rows).unwrap() <= 1e-3);
     for error in [with([1, 3, 5], head_rows), with(multipliers, [101, 103, 107, 113])].map(Result::unwrap_err) {
         assert!(error.contains("the configuration gives other values"), "{error}");

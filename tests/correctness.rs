@@ -127,11 +127,13 @@ fn fp8_models_match_their_dequantized_copies() {
     let names = ["llama-biases", "qwen2", "qwen3", "deepseek-v3", "qwen3-next"];
     for model in models.iter().filter(|m| names.contains(&m.name.as_str())) {
         for scaling in [Scaling::Tensor, Scaling::Channel, Scaling::Block] {
-            let (dir, plain_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let dir = tempfile::tempdir().unwrap();
+            let plain_dir = tempfile::tempdir().unwrap();
             synth_fp8_to(dir.path(), &model.config, model.seed, scaling).unwrap();
             let files = load::open(dir.path()).unwrap();
             let plain = dequantized_copy(&files, dir.path(), plain_dir.path());
-            let ((found, logits), (want, plain)) = (run(&files, model), run(&plain, model));
+            let (found, logits) = run(&files, model);
+            let (want, plain) = run(&plain, model);
             assert_eq!(found, want, "{} {scaling:?}: greedy tokens", model.name);
             assert_eq!(logits.len(), plain.len());
             for ((position, got), (_, want)) in logits.iter().zip(&plain) {
@@ -286,15 +288,13 @@ fn batch_invariant_output_is_identical_under_load() {
     let setup = Setup { threads: 2, math: Math::Fast, batch_invariant: true, ..setup };
     let requests = if crate::common::is_long() { 24 } else { 8 };
     for model in crate::common::kinds_of_models() {
-        let (dir, crowd) =
-            (tempfile::tempdir().unwrap(), crate::common::crowd::Crowd { requests, longest: 100, answer: 6 });
+        let dir = tempfile::tempdir().unwrap();
+        let crowd = crate::common::crowd::Crowd { requests, longest: 100, answer: 6 };
         assert_eq!(crowd.others(&setup, &model.open(dir.path(), DType::Bf16)), [0; 3], "{}", model.name);
     }
     // With quantized weights and f32 math, the small-batch and large-batch kernels differ on every CPU.
-    let (files, crowd) = (
-        load::open(&crate::common::smollm2::path()).unwrap(),
-        crate::common::crowd::Crowd { requests: 12, longest: 40, answer: 4 },
-    );
+    let files = load::open(&crate::common::smollm2::path()).unwrap();
+    let crowd = crate::common::crowd::Crowd { requests: 12, longest: 40, answer: 4 };
     let setup = Setup { math: Math::Exact, ..setup };
     assert_eq!(crowd.others(&setup, &files), [0; 3]);
     assert_ne!(crowd.others(&Setup { batch_invariant: false, ..setup }, &files), [0; 3], "vacuous test");
@@ -312,7 +312,8 @@ mod long {
             // `dist::moves` tests them in exact arithmetic.
             (setup.threads, setup.math, setup.move_blocks) = (2, Math::Fast, 0);
             let cluster = setup.start(&files);
-            let (mut same, mut all) = (0, 0);
+            let mut same = 0;
+            let mut all = 0;
             for greedy in crate::common::smollm2::golden().greedy {
                 let found = tokens(cluster.submit(greedy.ids.clone(), greedy.float32.len(), false));
                 let (common, end) =

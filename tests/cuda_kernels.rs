@@ -19,7 +19,8 @@ fn number(text: &str, before: &str) -> Option<u32> {
 fn kernels(report: &str) -> Vec<Kernel<'_>> {
     let mut found = Vec::new();
     let mut name = None;
-    let (mut stack, mut spills) = (0, 0);
+    let mut stack = 0;
+    let mut spills = 0;
     for line in report.lines() {
         if let Some(rest) = line.split("Compiling entry function '").nth(1) {
             let mut words = rest.split('\'');

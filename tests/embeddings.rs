@@ -22,7 +22,8 @@ pub fn write_model(folder: &Path, case: &Value) {
     synth::synth_to(folder, config, case["seed"].as_u64().unwrap(), DType::F32).unwrap();
     synth::write_tokenizer(folder, config["vocab_size"].as_u64().unwrap() as usize).unwrap();
     // A saved decoder has no LM head and no `model.` prefix.
-    let (path, bytes) = (folder.join("model.safetensors"), fs::read(folder.join("model.safetensors")).unwrap());
+    let path = folder.join("model.safetensors");
+    let bytes = fs::read(folder.join("model.safetensors")).unwrap();
     let tensors = SafeTensors::deserialize(&bytes).unwrap();
     let decoder = tensors.iter().filter_map(|(name, view)| Some((name.strip_prefix("model.")?, view)));
     fs::write(path, safetensors::serialize(decoder, None).unwrap()).unwrap();
@@ -34,7 +35,8 @@ pub fn write_model(folder: &Path, case: &Value) {
 
 /// Serves the model of `case` with `command`. The relative error of each vector must be below `tolerance`.
 pub fn compare(mut command: Command, case: &str, tolerance: f32) {
-    let (golden, folder) = (golden(), tempfile::tempdir().unwrap());
+    let golden = golden();
+    let folder = tempfile::tempdir().unwrap();
     write_model(folder.path(), &golden["cases"][case]);
     command.args(["--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0", "--kv-tokens", "1024"]);
     command.args(["--chunk-tokens", "64", "--max-sequences", "4", "--model"]).arg(folder.path());
@@ -65,7 +67,9 @@ pub fn compare(mut command: Command, case: &str, tolerance: f32) {
 
 #[test]
 fn a_node_without_a_model_returns_the_vectors_of_the_node_that_has_it() {
-    let (golden, folder, cluster) = (golden(), tempfile::tempdir().unwrap(), name());
+    let golden = golden();
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = name();
     write_model(folder.path(), &golden["cases"]["llama"]);
     let runner = Node::start(folder.path(), &cluster, 1024, None, &["--batch-invariant"]);
     let front = Node::serve(&cluster, Some(&runner), &["--no-model", "--kv-memory", "1MiB"]);

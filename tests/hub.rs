@@ -161,7 +161,8 @@ fn a_model_is_downloaded_once_and_then_served_without_the_hub() {
 
 #[test]
 fn the_modules_of_an_embedding_model_are_downloaded_with_it() {
-    let (mut files, dense) = (Files::new(), "2_Dense/model.safetensors");
+    let mut files = Files::new();
+    let dense = "2_Dense/model.safetensors";
     let golden =
         std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/encoders/seeded.json")).unwrap();
     let case = serde_json::from_slice::<Value>(&golden).unwrap()["xlm-roberta"].take();
@@ -188,7 +189,8 @@ fn a_prediction_head_in_a_file_of_its_own_is_downloaded_if_it_is_wanted() {
 
 #[test]
 fn an_assistant_is_inspected_before_its_download_and_served_offline_after_it() {
-    let (model, assistant) = (heads::narrow(heads::with_head("gemma4-e").config, 1), tempfile::tempdir().unwrap());
+    let model = heads::narrow(heads::with_head("gemma4-e").config, 1);
+    let assistant = tempfile::tempdir().unwrap();
     synth::synth_int4_to(assistant.path(), &heads::assistant_config("gemma4-e"), 1).unwrap();
     let files = ["config.json", WEIGHTS].map(|name| (name.into(), std::fs::read(assistant.path().join(name)).unwrap()));
     let setup = Setup::new(files.into());
@@ -411,7 +413,8 @@ fn gguf(architecture: &str) -> [Vec<u8>; 2] {
     let number = |name: &str, value: u32| field(name, 4, &value.to_le_bytes());
     let file = |fields: &[Vec<u8>], tensors: &[(&str, &[u64])]| {
         let counts = [tensors.len() as u64, fields.len() as u64].map(u64::to_le_bytes).concat();
-        let (mut header, mut data) = ([b"GGUF\x03\0\0\0", &counts[..], &fields.concat()].concat(), Vec::new());
+        let mut header = [b"GGUF\x03\0\0\0", &counts[..], &fields.concat()].concat();
+        let mut data = Vec::new();
         for (name, dims) in tensors {
             header.extend([string(name), (dims.len() as u32).to_le_bytes().into()].concat());
             header.extend(dims.iter().flat_map(|dim| dim.to_le_bytes()));
@@ -449,7 +452,8 @@ fn gguf(architecture: &str) -> [Vec<u8>; 2] {
 
 #[test]
 fn a_gguf_model_is_downloaded_with_its_16_bit_tower() {
-    let ([first, second], towers) = (gguf("llama"), ["mmproj-F32.gguf", "mmproj-f16.gguf"]);
+    let [first, second] = gguf("llama");
+    let towers = ["mmproj-F32.gguf", "mmproj-f16.gguf"];
     let files = [("m-Q8_0-00001-of-00002.gguf", first), ("m-Q8_0-00002-of-00002.gguf", second)];
     let files = files.into_iter().chain(towers.map(|name| (name, name.into())));
     let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).collect());
@@ -459,8 +463,10 @@ fn a_gguf_model_is_downloaded_with_its_16_bit_tower() {
 
 #[test]
 fn a_model_that_is_not_loaded_tokenizes_without_its_weights_or_those_of_its_tower() {
-    let ([first, second], case) = (gguf("llama"), Case::new());
-    let (weights_bytes, tower) = (first.len(), ("mmproj-f16.gguf", first.clone()));
+    let [first, second] = gguf("llama");
+    let case = Case::new();
+    let weights_bytes = first.len();
+    let tower = ("mmproj-f16.gguf", first.clone());
     let files = [("m-Q8_0-00001-of-00002.gguf", first), ("m-Q8_0-00002-of-00002.gguf", second), tower];
     let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).into());
     let args = [&case.path("a"), "org/tiny:Q8_0", "--kv-tokens", "128"];
@@ -505,7 +511,8 @@ fn an_adapter_without_safetensors_is_downloaded_as_a_pickle() {
 
 #[test]
 fn a_gguf_model_is_selected_by_its_type_and_checked_by_its_header() {
-    let ([first, second], [unsupported, _]) = (gguf("llama"), gguf("gpt9"));
+    let [first, second] = gguf("llama");
+    let [unsupported, _] = gguf("gpt9");
     let parts = ["F32/a model-F32-00001-of-00002.gguf", "F32/a model-F32-00002-of-00002.gguf"];
     let weights_bytes = first.len();
     let files = [(parts[0], first), (parts[1], second.clone())];

@@ -100,7 +100,8 @@ fn tensor_and_pipeline_parallelism_match_transformers() {
 #[test]
 fn every_api_gives_the_same_answer_and_count() {
     let model = VisionModel::write("qwen3-vl");
-    let (node, count) = (serve(&model, &[]), model.golden.prompt.len());
+    let node = serve(&model, &[]);
+    let count = model.golden.prompt.len();
     let options = json!({"temperature": 0, "ignore_eos": true, "max_tokens": 12});
     let with = |field: &str, content: Value| {
         let mut body = options.clone();
@@ -144,7 +145,8 @@ fn every_api_gives_the_same_answer_and_count() {
 #[test]
 fn the_tenth_turn_with_ten_screenshots_encodes_one_image() {
     let model = VisionModel::write("gemma3");
-    let (disk, mut messages) = (model.dir.path().join("kv"), Vec::new());
+    let disk = model.dir.path().join("kv");
+    let mut messages = Vec::new();
     let start = || serve(&model, &["--kv-disk", disk.to_str().unwrap()]);
     let mut turn = |node: &Node, name| {
         messages.push(user([image(name), json!({"type": "text", "text": "And now?"})]));
@@ -179,7 +181,8 @@ fn different_images_of_one_size_share_no_block() {
 
 #[test]
 fn a_forwarded_request_carries_its_images() {
-    let (model, cluster) = (VisionModel::write("qwen3-vl"), name());
+    let model = VisionModel::write("qwen3-vl");
+    let cluster = name();
     // The prompt does not fit into the ingress, and the runner lends nothing.
     let runner = Node::start(model.dir.path(), &cluster, 2048, None, &["--lend", "0"]);
     let ingress = Node::start(model.dir.path(), &cluster, 64, Some(&runner), &[]);
@@ -215,17 +218,22 @@ fn large_png(side: u32) -> Vec<u8> {
 
 #[test]
 fn floods_of_large_images_and_stalled_uploads_fit_into_2_gib() {
-    let (model, dir, upload) = (VisionModel::write("qwen3-vl"), tempfile::tempdir().unwrap(), vec![b' '; 60 << 20]);
+    let model = VisionModel::write("qwen3-vl");
+    let dir = tempfile::tempdir().unwrap();
+    let upload = vec![b' '; 60 << 20];
     std::fs::write(dir.path().join("large.png"), large_png(3200)).unwrap();
     let mut limited = Command::new("prlimit");
     limited.args(["--core=0", &format!("--data={}", 2u64 << 30), env!("CARGO_BIN_EXE_distkv")]);
-    let (files, media) = (model.dir.path().to_str().unwrap(), dir.path().to_str().unwrap());
+    let files = model.dir.path().to_str().unwrap();
+    let media = dir.path().to_str().unwrap();
     let options = [files, "--kv-tokens", "2048", "--allowed-local-media-path", media, "--max-waiting", "2"];
     let node = Node::serve_with(limited, &name(), None, &options);
     let part = at(&format!("file://{media}/large.png"));
-    let (images, (stalled, all_stalled)) = (chat([user([part.clone(), part])], 1), std::sync::mpsc::channel());
+    let images = chat([user([part.clone(), part])], 1);
+    let (stalled, all_stalled) = std::sync::mpsc::channel();
     let stall = || {
-        let (mut socket, mut response) = (TcpStream::connect(&node.http).unwrap(), [0; 12]);
+        let mut socket = TcpStream::connect(&node.http).unwrap();
+        let mut response = [0; 12];
         write!(socket, "POST {CHAT} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n", upload.len() + 1)
             .unwrap();
         socket.write_all(&upload).unwrap();
@@ -307,11 +315,13 @@ fn bad_images_are_refused_within_a_memory_cap() {
 #[test]
 fn an_unreadable_image_fails_only_the_turn_that_it_belongs_to() {
     let model = VisionModel::write("qwen3-vl");
-    let (node, answer) = (serve(&model, &[]), json!({"role": "assistant", "content": "It is"}));
+    let node = serve(&model, &[]);
+    let answer = json!({"role": "assistant", "content": "It is"});
     let prompt = |part: &Value| {
         ok(&node, CHAT, &chat([user([part.clone()]), answer.clone(), user("Go on.")], 1))["prompt_token_ids"].take()
     };
-    let (unread, cut) = (at("data:,"), at(&data_url(&picture("terminal")[..5000])));
+    let unread = at("data:,");
+    let cut = at(&data_url(&picture("terminal")[..5000]));
     assert_eq!([prompt(&cut), prompt(&cut)], [prompt(&unread), prompt(&unread)]);
     for part in [unread, cut] {
         let mut begun = chat([user([part.clone()]), answer.clone()], 1);
@@ -325,7 +335,8 @@ fn an_unreadable_image_fails_only_the_turn_that_it_belongs_to() {
 #[test]
 fn every_form_of_a_part_gives_the_same_prompt() {
     let model = VisionModel::write("qwen3-vl");
-    let (node, url) = (serve(&model, &[]), data_url(&picture("flag")));
+    let node = serve(&model, &[]);
+    let url = data_url(&picture("flag"));
     let reply = |parts: Value| {
         let mut reply = ok(&node, CHAT, &chat([user(parts)], 4));
         [reply["prompt_token_ids"].take(), reply["choices"][0]["token_ids"].take()]
@@ -343,8 +354,10 @@ fn every_form_of_a_part_gives_the_same_prompt() {
 
 #[test]
 fn a_request_sets_the_size_and_background_of_its_images_also_if_it_is_forwarded() {
-    let (model, cluster) = (VisionModel::write("qwen3-vl"), name());
-    let (size, background) = (json!({"max_pixels": 2048}), json!({"image": {"rgba_background_color": [0, 0, 255]}}));
+    let model = VisionModel::write("qwen3-vl");
+    let cluster = name();
+    let size = json!({"max_pixels": 2048});
+    let background = json!({"image": {"rgba_background_color": [0, 0, 255]}});
     let reference =
         serve(&model, &["--mm-processor-kwargs", &size.to_string(), "--media-io-kwargs", &background.to_string()]);
     let runner = Node::start(model.dir.path(), &cluster, 2048, None, &["--lend", "0"]);
@@ -407,7 +420,9 @@ fn web_server() -> u16 {
 
 #[test]
 fn urls_are_read_only_from_the_allowed_domains_and_directory() {
-    let (model, port, dir) = (VisionModel::write("qwen3-vl"), web_server(), tempfile::tempdir().unwrap());
+    let model = VisionModel::write("qwen3-vl");
+    let port = web_server();
+    let dir = tempfile::tempdir().unwrap();
     let allowed = dir.path().join("allowed");
     std::fs::create_dir(&allowed).unwrap();
     ["allowed/a b.png", "secret.png"]
@@ -417,7 +432,8 @@ fn urls_are_read_only_from_the_allowed_domains_and_directory() {
     let allowed = allowed.to_str().unwrap();
     let node = serve(&model, &["--allowed-media-domains", "127.0.0.1", "--allowed-local-media-path", allowed]);
     let answer = |part| ok(&node, CHAT, &chat([user([part])], 8))["choices"][0]["token_ids"].take();
-    let (base, expected) = (format!("http://127.0.0.1:{port}"), answer(image("flag")));
+    let base = format!("http://127.0.0.1:{port}");
+    let expected = answer(image("flag"));
     let served =
         ["flag.png", "to//flag.png", "my caf\u{e9}.png", "moved", "packed"].map(|path| format!("{base}/{path}"));
     for url in served.into_iter().chain([format!("file://{allowed}/a%20b.png")]) {

@@ -116,7 +116,8 @@ fn ranks_on_several_hosts_rendezvous_through_a_file() {
 #[test]
 fn a_rank_exits_when_its_launcher_dies() {
     let folder = tempfile::tempdir().unwrap();
-    let (launcher, log) = (folder.path().join("mpirun"), folder.path().join("log"));
+    let launcher = folder.path().join("mpirun");
+    let log = folder.path().join("log");
     // A minimal launcher: starts the rank, prints its PID and waits for it.
     fs::write(&launcher, "#!/bin/sh\n\"$@\" &\necho $! >&3\nwait\n").unwrap();
     fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755)).unwrap();
@@ -202,7 +203,8 @@ fn http_is_served_on_a_unix_socket() {
 
 /// A `distkv launch` command for three ranks on two hosts, with an agent that runs them all locally.
 fn launch(folder: &Path, more: &[&str]) -> Command {
-    let (hosts, agent) = (folder.join("hosts"), folder.join("agent"));
+    let hosts = folder.join("hosts");
+    let agent = folder.join("agent");
     fs::write(&hosts, "one slots=2\ntwo:1\n").unwrap();
     // Takes arguments like ssh: the host, then a shell command line.
     fs::write(&agent, "#!/bin/sh\nexport HOST=$1\nshift\nexec sh -c \"$*\"\n").unwrap();

@@ -103,7 +103,8 @@ fn every_route_reports_the_progress_until_the_model_is_loaded() {
 
 #[test]
 fn the_progress_reaches_the_size_of_the_weights() {
-    let (folder, mut command) = (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_distkv")));
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
     command.env("LD_LIBRARY_PATH", libraries(&[])).env("CUDA_VISIBLE_DEVICES", "0");
     command.env("DISTKV_GPU_SELF_TEST", "off").env("FAKE_CUDA_HANG", "rope");
     let node = Loading::start_with(command, folder.path(), &["--port", "0", "--device", "cuda"]);

@@ -46,7 +46,8 @@ fn requests_fail_and_loans_are_repaid() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let reason = runtime.block_on(cluster.node.lost().wait());
     assert_eq!(cluster.node.stats().lost, Some(reason));
-    let (engine, request) = (cluster.node.handle().unwrap(), greedy(prompt(3, 5), 1));
+    let engine = cluster.node.handle().unwrap();
+    let request = greedy(prompt(3, 5), 1);
     assert_eq!(engine.submit(request.clone()).err(), Some(Rejected::Draining));
     assert_eq!(engine.resume(request).err(), Some(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();

@@ -134,7 +134,8 @@ fn accepts_option(command: &Command, program: &Command, option: &str) -> bool {
 #[test]
 fn example_commands_use_existing_options() {
     let program = distkv::cli::command();
-    let (mut errors, mut seen) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut seen = 0;
     for (path, text) in pages() {
         let inline = code_spans(&text).filter(|span| span.starts_with("distkv "));
         for line in text.lines().filter(|line| line.starts_with("    ")).chain(inline) {
@@ -249,7 +250,8 @@ fn the_page_of_metrics_is_current() {
     }
     // The page does not repeat a metric under its vLLM name.
     let own = rows.iter().filter(|(name, _)| name.strip_prefix("vllm:").is_none_or(|own| !rows.contains_key(own)));
-    let (page, head) = (read("docs/metrics.md"), "-->\n\n| metric | type | meaning |\n|---|---|---|\n");
+    let page = read("docs/metrics.md");
+    let head = "-->\n\n| metric | type | meaning |\n|---|---|---|\n";
     let current =
         String::from_iter([page.split_once("-->").unwrap().0, head].into_iter().chain(own.map(|it| &it.1[..])));
     expect_test::expect_file![Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md")].assert_eq(&current);

@@ -117,7 +117,8 @@ fn loading_never_holds_the_weights_twice() {
     let bytes = synth::synth_to(dir.path(), &config, 1, DType::Bf16).unwrap().bytes;
     let before = memory("VmRSS");
     let files = load::open(dir.path()).unwrap();
-    let (mut device, mut loaded) = (CpuDevice::new(CpuOptions { max_rows: 1, ..CpuOptions::default() }).unwrap(), 0);
+    let mut device = CpuDevice::new(CpuOptions { max_rows: 1, ..CpuOptions::default() }).unwrap();
+    let mut loaded = 0;
     let _model = Transformer::load(&mut device, &files.config, &*files.weights, 1, 1, |bytes| loaded = bytes).unwrap();
     let peak = memory("VmHWM") - before;
     assert_eq!(loaded, bytes);
@@ -130,7 +131,8 @@ fn loading_never_holds_the_weights_twice() {
 #[test]
 fn multimodal_checkpoint_loads_its_language_model() {
     let model = GoldenModel::named("mistral-no-window");
-    let (text_only, multimodal) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let text_only = tempfile::tempdir().unwrap();
+    let multimodal = tempfile::tempdir().unwrap();
     let files = model.open(text_only.path(), DType::F32);
     let bytes = std::fs::read(text_only.path().join("model.safetensors")).unwrap();
     let tensors = SafeTensors::deserialize(&bytes).unwrap();

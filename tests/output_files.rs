@@ -19,7 +19,8 @@ fn succeeds(folder: &Path, line: &str) {
 /// Asserts that the command fails because of the file `name`, and leaves it alone.
 #[track_caller]
 fn keeps(folder: &Path, line: &str, name: &str) {
-    let (before, output) = (fs::read(folder.join(name)).unwrap(), run(folder, line));
+    let before = fs::read(folder.join(name)).unwrap();
+    let output = run(folder, line);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains(name.rsplit('/').next().unwrap()), "{line}: {error}");
     assert_eq!(fs::read(folder.join(name)).unwrap(), before, "{line}");

@@ -28,7 +28,8 @@ pub const DIVIDED: &[&str] = &["-tp", "4", "-dcp", "2"];
 const ROUNDING: f64 = 2e-3;
 
 pub fn golden(name: &str) -> (GoldenModel, TempDir) {
-    let (model, dir) = (GoldenModel::named(name), tempfile::tempdir().unwrap());
+    let model = GoldenModel::named(name);
+    let dir = tempfile::tempdir().unwrap();
     write_tokenizer(dir.path(), model.open(dir.path(), DType::F32).config.vocab).unwrap();
     (model, dir)
 }
@@ -44,7 +45,8 @@ fn complete(node: &Node, prompt: &[u32], tokens: usize) -> (Value, Vec<f64>, u64
     let body = json!({"prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": true, "logprobs": 0});
     let (status, response) = node.post(&body);
     assert_eq!(status, 200, "{response}");
-    let (choice, cached) = (&response["choices"][0], &response["usage"]["prompt_tokens_details"]["cached_tokens"]);
+    let choice = &response["choices"][0];
+    let cached = &response["usage"]["prompt_tokens_details"]["cached_tokens"];
     let logprobs: Vec<f64> = serde_json::from_value(choice["logprobs"]["token_logprobs"].clone()).unwrap();
     assert_eq!(logprobs.len(), tokens);
     (choice["text"].clone(), logprobs, cached.as_u64().unwrap_or(0))
@@ -126,7 +128,8 @@ fn tensor_ranks_multiply_the_room_for_latents() {
 
 #[test]
 fn prompt_logprobs_match_one_device() {
-    let (dir, prompt) = (llama(), (0..150).map(|i| i * 37 % 2048).collect::<Vec<u32>>());
+    let dir = llama();
+    let prompt = (0..150).map(|i| i * 37 % 2048).collect::<Vec<u32>>();
     let run = |layout: &[&str]| {
         let node = Node::start(dir.path(), &name(), 1024, None, &[layout, &["--chunk-tokens", "32"]].concat());
         let (_, echoed) = node.post(&json!({"prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0}));
@@ -160,14 +163,16 @@ fn preempted_requests_continue_and_an_oversized_one_is_refused() {
         let streams: Vec<_> = (0..4).map(|number| node.stream(long_request(number, 200))).collect();
         (streams.iter().map(|stream| stream.finish().text).collect::<Vec<_>>(), node)
     };
-    let ((expected, _), (found, node)) = (run(4096, &[]), run(1024, TWO_BY_TWO));
+    let (expected, _) = run(4096, &[]);
+    let (found, node) = run(1024, TWO_BY_TWO);
     assert_eq!(found, expected);
     assert_eq!(node.post(&json!({"prompt": vec![1; 2000], "max_tokens": 1})).0, 400);
 }
 
 /// Sends `signal` to a rank of an instance that runs requests for another node. Returns the leader's exit code and log.
 fn disturbed(rank: usize, signal: Signal) -> (Option<i32>, String) {
-    let (dir, cluster) = (llama(), name());
+    let dir = llama();
+    let cluster = name();
     // The ingress has too little memory to run the requests itself.
     let ingress = Node::start(dir.path(), &cluster, 192, None, &[]);
     let mut runners = [(); 2].map(|()| Node::start(dir.path(), &cluster, 4096, Some(&ingress), TWO_BY_TWO));
@@ -208,7 +213,8 @@ fn a_signal_to_any_rank_drains_the_instance() {
     let dir = llama();
     for rank in [0, 2] {
         let mut node = Node::start(dir.path(), &name(), 1024, None, TWO_BY_TWO);
-        let (ranks, stream) = (pids(&node), node.stream(long_request(0, 100)));
+        let ranks = pids(&node);
+        let stream = node.stream(long_request(0, 100));
         stream.wait_for_events(1);
         kill_process(ranks[rank], Signal::TERM).unwrap();
         stream.finish();
@@ -219,7 +225,8 @@ fn a_signal_to_any_rank_drains_the_instance() {
 
 #[test]
 fn status_and_metrics_show_the_ranks() {
-    let (dir, cluster) = (llama(), name());
+    let dir = llama();
+    let cluster = name();
     let other = Node::start(dir.path(), &cluster, 256, None, &[]);
     let node = Node::start(dir.path(), &cluster, 256, Some(&other), &["-tp", "2", "-pp", "3"]);
     other.wait_for_peers(2);
@@ -228,7 +235,8 @@ fn status_and_metrics_show_the_ranks() {
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         String::from_utf8(output.stdout).unwrap().lines().map(words).collect::<Vec<_>>()
     };
-    let (own, seen) = (status(&node), status(&other));
+    let own = status(&node);
+    let seen = status(&other);
     assert!(seen.contains(&format!("{} 2 3", node.instance)), "{seen:#?}");
     let located = format!("{} {} cpu ", node.instance, distkv_engine::node::host::name());
     assert!(seen.iter().any(|line| line.starts_with(&located)), "{seen:#?}");
@@ -246,8 +254,8 @@ fn a_batch_job_starts_its_ranks() {
     let input = dir.path().join("in.jsonl");
     std::fs::write(&input, format!("{}\n{}\n", line(0), line(1))).unwrap();
     let texts = |layout: &[&str]| {
-        let (mut command, output) =
-            (Command::new(env!("CARGO_BIN_EXE_distkv")), dir.path().join(layout.join("_") + ".out"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        let output = dir.path().join(layout.join("_") + ".out");
         command.arg("batch").arg(dir.path()).arg("-i").arg(&input).arg("-o").arg(&output).args(layout);
         command.args(["--math", "exact", "--kv-dtype", "f32", "--kv-tokens", "1024", "--fabric-listen", "127.0.0.1:0"]);
         // The second run has nothing to do.
@@ -280,7 +288,8 @@ fn refusal(model: &Path, args: &[&str], variables: &[(&str, &str)]) -> String {
 
 #[test]
 fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
-    let (dir, job) = (llama(), [("DISTKV_RANK", "0"), ("DISTKV_SIZE", "6")]);
+    let dir = llama();
+    let job = [("DISTKV_RANK", "0"), ("DISTKV_SIZE", "6")];
     for (args, variables, expected) in [
         (&["-tp", "3"][..], &[][..], "8 attention heads; sizes that work: 1, 2, 4, 8"),
         (&["-pp", "7"], &[], "sizes that work: 1 to 6"),

@@ -115,9 +115,11 @@ fn inspect_reads_sizes_and_lengths_as_serve_does() {
 #[test]
 fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
     let folder = configs();
-    let (mut trace, mut records) = (String::from("Timestamp;Model;Request tokens;Response tokens\r\n"), String::new());
+    let mut trace = String::from("Timestamp;Model;Request tokens;Response tokens\r\n");
+    let mut records = String::new();
     for second in 0..60 {
-        let (model, prompt) = (["a", "b", "a"][second % 3], 4000 + 50 * second);
+        let model = ["a", "b", "a"][second % 3];
+        let prompt = 4000 + 50 * second;
         trace += &format!("{second};{model};{prompt};4\r\n");
         let record = json!({
             "time": format!("2027-01-31T12:00:{second:02}Z"), "request_id": second.to_string(), "key": "k", "route": "/",
@@ -132,7 +134,8 @@ fn usage_records_and_a_trace_give_the_same_plan_and_measured_steps_change_it() {
         std::fs::write(folder.path().join(name), text).unwrap();
     }
     let with = |load: &str| plan(folder.path(), &format!("a=small b=small --gpu h200 --gpus 1 --trace {load}"));
-    let (of_trace, slower) = (with("trace.csv"), with("trace.csv --measured a=bench.json --measured b=bench.json"));
+    let of_trace = with("trace.csv");
+    let slower = with("trace.csv --measured a=bench.json --measured b=bench.json");
     let capacity = |report: &Value| report["layouts"][0]["capacity"].as_f64().unwrap();
     assert!((0.98..1.02).contains(&(capacity(&with("usage.jsonl")) / capacity(&of_trace))), "{of_trace:#}");
     assert!((0.4..0.6).contains(&(capacity(&slower) / capacity(&of_trace))), "{slower:#} {of_trace:#}");

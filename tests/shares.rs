@@ -72,7 +72,8 @@ impl Collectives<CpuDevice> for Channels {
     fn all_reduce(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize, cols: Option<usize>) {
         assert!(cols.is_none_or(|cols| cols == x.cols()));
         let first = self.layout.stage(self.rank) * self.layout.tensor;
-        let (stage, mut sum) = (first..first + self.layout.tensor, vec![0.0; rows * x.cols()]);
+        let stage = first..first + self.layout.tensor;
+        let mut sum = vec![0.0; rows * x.cols()];
         stage.clone().for_each(|to| self.send(to, device, x, rows));
         for from in &self.from[stage] {
             sum.iter_mut().zip(from.recv().unwrap()).for_each(|(sum, part)| *sum += part);
@@ -102,7 +103,8 @@ impl Collectives<CpuDevice> for Channels {
         Parts { place, cols, own, all, .. }: Parts<'_, CpuDevice>,
         rows: usize,
     ) {
-        let (ranks, mut sum) = (self.token_ranks(place), vec![0.0; rows * cols]);
+        let ranks = self.token_ranks(place);
+        let mut sum = vec![0.0; rows * cols];
         for (part, to) in ranks.clone().enumerate() {
             device.copy_slice(all, rows, part * cols, own);
             self.send(to, device, own, rows);
@@ -158,7 +160,8 @@ fn last_logits(model: &mut Transformer<CpuDevice>, device: &mut CpuDevice, len: 
 }
 
 fn logits_of_one_device(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<Vec<f32>> {
-    let (mut device, mut rows) = (cpu(), Vec::new());
+    let mut device = cpu();
+    let mut rows = Vec::new();
     let mut model = Transformer::load(&mut device, config, weights, MAX_ROWS, MAX_ROWS, |_| {}).unwrap();
     run_steps(
         &Share::whole(config),
@@ -175,7 +178,9 @@ fn logits_of_one_device(config: &ModelConfig, weights: &dyn WeightSource) -> Vec
 fn logits_of_rank(partition: &Partition, weights: &dyn WeightSource, mut channels: Channels) -> Vec<Vec<f32>> {
     let share = partition.share(channels.rank);
     let groups = partition.local_groups(BLOCK_TOKENS / share.token_part().count as usize, KvDtype::F32);
-    let (mut device, mut loaded, mut rows) = (cpu(), 0, Vec::new());
+    let mut device = cpu();
+    let mut loaded = 0;
+    let mut rows = Vec::new();
     let mut model =
         Transformer::load_share(&mut device, &share, weights, groups, MAX_ROWS, MAX_ROWS, |bytes| loaded = bytes)
             .unwrap();
@@ -202,7 +207,8 @@ fn difference_over(ranks: Vec<Channels>, partition: &Partition, weights: &dyn We
             got.iter_mut().zip(rank.join().unwrap()).for_each(|(row, columns)| row.extend(columns));
         }
     });
-    let (got, want) = (got.concat(), want.concat());
+    let got = got.concat();
+    let want = want.concat();
     assert!(got.len() == want.len() && got.iter().chain(&want).all(|logit| logit.is_finite()));
     let largest = want.iter().fold(0f32, |largest, logit| largest.max(logit.abs()));
     got.iter().zip(&want).map(|(got, want)| (got - want).abs()).fold(0.0, f32::max) / largest
@@ -217,7 +223,8 @@ fn assert_same_logits(name: &str, config: &ModelConfig, weights: &dyn WeightSour
     for &layout in layouts {
         let partition = even(config, weights, layout);
         let is_exact = (0..layout.0 * layout.1).all(|rank| partition.share(rank).dequantized_matrices(weights) == 0);
-        let (found, limit) = (difference(&partition, weights, &want), if is_exact { ROUNDING } else { 5e-3 });
+        let found = difference(&partition, weights, &want);
+        let limit = if is_exact { ROUNDING } else { 5e-3 };
         assert!(found <= limit, "{name} as {}: the logits differ by {found}", partition.layout());
     }
 }
@@ -248,7 +255,8 @@ fn the_stage_of_a_prediction_head_has_another_attention_layer() {
         "nemotron3",
         json!({"layers_block_type": ["attention", "moe", "attention", "moe", "mamba", "moe"], "num_hidden_layers": 6}),
     );
-    let (config, layout) = (files.config.with_head().unwrap(), Layout { tensor: 1, pipeline: 2 });
+    let config = files.config.with_head().unwrap();
+    let layout = Layout { tensor: 1, pipeline: 2 };
     let partition = Partition::new(&config, &*files.weights, layout, &[1 << 30, 1 << 24]).unwrap();
     assert_eq!(partition.share(1).layers, 1..4);
 }
@@ -259,7 +267,8 @@ fn every_family_gives_the_logits_of_one_device() {
     for model in GoldenModel::all() {
         let dir = tempfile::tempdir().unwrap();
         let ModelFiles { config, weights, .. } = model.open(dir.path(), DType::F32);
-        let (sizes, stages) = (tensor_sizes(&config, &*weights), max_stages(&config));
+        let sizes = tensor_sizes(&config, &*weights);
+        let stages = max_stages(&config);
         let largest = (sizes[sizes.len() - 1], stages);
         let mut layouts = crate::common::variants(&[(2, 2), largest], &[(1, 1), (2, 1), (1, 2), (4, 1)]);
         layouts.retain(|(tensor, pipeline)| sizes.contains(tensor) && *pipeline <= stages);
@@ -318,7 +327,8 @@ fn a_gpu_divides_the_queries_of_deepseek_only_where_an_all_gather_takes_less_tha
 fn dense_attention_and_each_holders_own_best_keys_give_other_logits() {
     for name in ["deepseek-v3.2", "glm5", "glm5-next"] {
         let (_dir, ModelFiles { config, weights, .. }) = golden(name, json!({}));
-        let (want, index) = (logits_of_one_device(&config, &*weights), config.index_shape().unwrap());
+        let want = logits_of_one_device(&config, &*weights);
+        let index = config.index_shape().unwrap();
         assert!(4 * index.top_k * index.pooling <= LENGTH);
         let (_dir, dense) = golden(name, json!({"index_topk": LENGTH}));
         let all_keys = difference(&even(&dense.config, &*weights, (1, 1)), &*weights, &want);
@@ -448,7 +458,8 @@ fn layers_are_divided_by_memory() {
 
 #[test]
 fn stages_that_need_different_local_groups_run_the_same_steps() {
-    let (linear, full) = ("linear_attention", "full_attention");
+    let linear = "linear_attention";
+    let full = "full_attention";
     let hybrid = json!({"num_hidden_layers": 6, "layer_types": [full, linear, full, linear, linear, full]});
     for (name, changes) in [("qwen3.5", hybrid), ("gemma3", json!({}))] {
         let (_dir, ModelFiles { config, weights, .. }) = golden(name, changes);
@@ -492,7 +503,8 @@ fn a_refused_size_says_why_and_lists_those_that_work() {
         ("gemma4-e", json!({}), (1, 2), "the model's last layers share the KV of earlier layers", "1"),
         ("gemma4-e", json!({"num_kv_shared_layers": 0}), (1, 2), "the model has per-layer input embeddings", "1"),
     ] {
-        let ((_dir, files), layout) = (golden(name, changes), Layout { tensor, pipeline });
+        let (_dir, files) = golden(name, changes);
+        let layout = Layout { tensor, pipeline };
         let error = Partition::new(&files.config, &*files.weights, layout, &vec![1; pipeline]).unwrap_err();
         let (kind, size) = if tensor == 1 { ("pipeline", pipeline) } else { ("tensor", tensor) };
         let want = format!("unsupported: {kind}-parallel size {size}, because {reason}; sizes that work: {sizes}");

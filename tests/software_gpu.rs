@@ -291,7 +291,8 @@ fn model(folder: &Path) -> PathBuf {
 }
 
 fn model_with(folder: &Path, layers: usize, ffn: usize) -> PathBuf {
-    let (config, model) = (folder.join("config.json"), folder.join("model"));
+    let config = folder.join("config.json");
+    let model = folder.join("model");
     let fields = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu", "rms_norm_eps": 1e-5,
         "hidden_size": 64, "intermediate_size": ffn, "num_hidden_layers": layers, "num_attention_heads": 2,
@@ -316,7 +317,8 @@ fn serve(model: &Path, tokens: usize, flags: &[&str]) -> Server {
 
 /// Writes a small MoE model. `sizes` overrides fields of its configuration.
 fn moe_model(folder: &Path, sizes: Value) -> PathBuf {
-    let (config, model) = (folder.join("config.json"), folder.join("model"));
+    let config = folder.join("config.json");
+    let model = folder.join("model");
     let mut fields = json!({
         "architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_moe", "hidden_act": "silu", "rms_norm_eps": 1e-6,
         "hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 64, "num_hidden_layers": 1,
@@ -359,15 +361,18 @@ fn experts_can_reside_in_host_memory() {
 
 #[test]
 fn releasing_sliding_windows_is_opt_in_and_fits_a_longer_context() {
-    let (folder, models) = (tempfile::tempdir().unwrap(), GoldenModel::all());
-    let (config, model) = (folder.path().join("config.json"), folder.path().join("model"));
+    let folder = tempfile::tempdir().unwrap();
+    let models = GoldenModel::all();
+    let config = folder.path().join("config.json");
+    let model = folder.path().join("model");
     std::fs::write(&config, models.iter().find(|m| m.name == "gemma4-moe").unwrap().config.to_string()).unwrap();
     let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
     assert!(
         synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).status().unwrap().success()
     );
     let generate = |tokens: &str, flags: &[&str]| {
-        let (mut command, prompt) = (distkv(), "a b ".repeat(35));
+        let mut command = distkv();
+        let prompt = "a b ".repeat(35);
         command.args(["generate", "--device", "cuda:0", "--max-tokens", "4", "--ignore-eos", "--chunk-tokens", "32"]);
         command.args(["--max-sequences", "2", "--kv-tokens-per-node", tokens, "--prompt", &prompt, "--model"]);
         let output = command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
@@ -454,7 +459,8 @@ fn gpus_of_several_processes_lend_to_each_other() {
     let prompt: Vec<u32> = (0..250).map(|i| 20 + i * 7 % 290).collect();
     let body = json!({"prompt": prompt, "max_tokens": 40, "temperature": 0, "ignore_eos": true, "stream": true,
                       "stream_options": {"include_usage": true}});
-    let (mut events, mut killed) = (Vec::new(), false);
+    let mut events = Vec::new();
+    let mut killed = false;
     for line in BufReader::new(complete(&node, &body)).lines() {
         let line = line.unwrap();
         let Some(event) = line.strip_prefix("data: ").filter(|event| *event != "[DONE]") else { continue };
@@ -624,7 +630,8 @@ mod long {
         let folder = tempfile::tempdir().unwrap();
         let model = moe_model(folder.path(), json!({"num_hidden_layers": 2}));
         let generate = |flags: &[&str]| {
-            let (mut command, prompt) = (distkv(), "a b ".repeat(45));
+            let mut command = distkv();
+            let prompt = "a b ".repeat(45);
             command.args([
                 "generate",
                 "--device",

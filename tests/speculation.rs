@@ -109,7 +109,8 @@ enum Weights {
 /// Compares a plain and a speculating node without `--batch-invariant`. `sizes` overrides fields of the golden model's
 /// configuration, and `more` has further options of the speculating node.
 fn compare_default_nodes(model: &str, sizes: Value, weights: Weights, clients: usize, more: &[&str]) {
-    let (mut golden, dir) = (golden(model).0, tempfile::tempdir().unwrap());
+    let mut golden = golden(model).0;
+    let dir = tempfile::tempdir().unwrap();
     golden.config["max_position_embeddings"] = 1024.into();
     golden.config.as_object_mut().unwrap().extend(sizes.as_object().cloned().unwrap());
     match weights {
@@ -193,7 +194,8 @@ fn grammars_and_stop_strings_are_followed() {
 #[test]
 fn proposals_are_verified_with_remote_kv_and_across_ranks() {
     for model in ["qwen3", "qwen3-next"] {
-        let ((_, dir), requests) = (golden(model), requests(90));
+        let (_, dir) = golden(model);
+        let requests = requests(90);
         let expected = choices(&node(dir.path(), PLAIN), &requests);
         for layout in [&[][..], &["-tp", "2", "-pp", "2"], crate::parallel::DIVIDED] {
             let cluster = name();
@@ -212,7 +214,8 @@ fn proposals_are_verified_with_remote_kv_and_across_ranks() {
 
 #[test]
 fn a_draft_model_proposes_what_the_context_does_not() {
-    let ((golden_model, dir), (_, other)) = (golden("qwen3"), golden("gemma3"));
+    let (golden_model, dir) = golden("qwen3");
+    let (_, other) = golden("gemma3");
     let request = |skip: usize| {
         json!({"prompt": golden_model.prompt[skip..], "max_tokens": 60, "ignore_eos": true, "temperature": 0,
             "logprobs": 0, "return_tokens_as_token_ids": true})
@@ -226,13 +229,15 @@ fn a_draft_model_proposes_what_the_context_does_not() {
         assert!(proposed > 100, "{proposed}");
         accepted as f64 / proposed as f64
     };
-    let (own, foreign) = (acceptance(dir.path()), acceptance(other.path()));
+    let own = acceptance(dir.path());
+    let foreign = acceptance(other.path());
     assert!(own > 0.8 && foreign < own / 2.0, "{own} and {foreign}");
 }
 
 #[test]
 fn an_unsuitable_draft_model_is_refused() {
-    let ((_, dir), (_, hybrid)) = (golden("qwen3"), golden("qwen3-next"));
+    let (_, dir) = golden("qwen3");
+    let (_, hybrid) = golden("qwen3-next");
     let foreign = crate::common::smollm2::path();
     for (draft, message) in [(hybrid.path(), "a draft model with recurrent state"), (&foreign, "another tokenizer")] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -262,7 +267,8 @@ fn the_sampled_distribution_is_unchanged_and_a_bias_would_show() {
     /// Chance exceeds this once in 10,000 times, with 7 degrees of freedom.
     const CRITICAL: f64 = 29.9;
     let (_, dir) = golden("qwen3");
-    let (expected, speculating) = (sample(&node(dir.path(), PLAIN), 0, 0.0), node(dir.path(), ALWAYS));
+    let expected = sample(&node(dir.path(), PLAIN), 0, 0.0);
+    let speculating = node(dir.path(), ALWAYS);
     assert_eq!(expected.len(), 8);
     let chi_square = |found: BTreeMap<String, f64>| {
         let term = |(key, a): (&String, &f64)| found.get(key).map_or(*a, |b| (a - b).powi(2) / (a + b));

@@ -49,7 +49,8 @@ fn write_model(folder: &Path) {
 
 fn exchange(mut stream: &TcpStream, response: &str) -> Value {
     let mut request = BufReader::new(stream);
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     while request.read_line(&mut line).unwrap() > 2 {
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().unwrap();
@@ -92,7 +93,8 @@ fn read_until(out: &mut ChildStdout, end: &str) {
 fn ctrl_c_cancels_a_response_and_the_chat_continues() {
     let (address, requests) = server();
     let mut chat = Running(distkv(&["run", "--url", &address, "--system", "Be brief"]).spawn().unwrap());
-    let (mut input, mut out) = (chat.0.stdin.take().unwrap(), chat.0.stdout.take().unwrap());
+    let mut input = chat.0.stdin.take().unwrap();
+    let mut out = chat.0.stdout.take().unwrap();
     input.write_all(b"first\r\n").unwrap();
     read_until(&mut out, "one");
     kill_process(Pid::from_child(&chat.0), Signal::INT).unwrap();
@@ -102,7 +104,8 @@ fn ctrl_c_cancels_a_response_and_the_chat_continues() {
     drop(input);
     assert!(chat.0.wait().unwrap().success());
     let message = |role: &str, content: &str| json!({"role": role, "content": content});
-    let (first, second) = (requests.recv().unwrap(), requests.recv().unwrap());
+    let first = requests.recv().unwrap();
+    let second = requests.recv().unwrap();
     assert_eq!((&first["model"], &first["stream"]), (&json!("toy"), &json!(true)));
     assert_eq!(first["messages"], json!([message("system", "Be brief"), message("user", "first")]));
     let history = [
@@ -245,7 +248,8 @@ fn status_and_run_work_over_tls() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());
     let file = |name: &str| format!("{}/tests/server/tls/{name}", env!("CARGO_MANIFEST_DIR"));
-    let (certificate, key) = (file("cert.pem"), file("key.pem"));
+    let certificate = file("cert.pem");
+    let key = file("key.pem");
     let mut serve = distkv(&["serve", "--port", "0", "--kv-tokens", "256", "--fabric-listen", "127.0.0.1:0"]);
     serve.args(["--tls-cert", &certificate, "--tls-key", &key, "--model"]).arg(folder.path());
     let mut serve = Running(serve.spawn().unwrap());
@@ -261,7 +265,8 @@ fn status_and_run_work_over_tls() {
     assert!(!refused.status.success() && error.contains("--tls-ca"), "{error}");
     for trust in [&["--tls-ca", &certificate][..], &["--insecure"]] {
         let shown = ask(&[&["status"], trust].concat(), b"");
-        let (text, error) = (String::from_utf8_lossy(&shown.stdout), String::from_utf8_lossy(&shown.stderr));
+        let text = String::from_utf8_lossy(&shown.stdout);
+        let error = String::from_utf8_lossy(&shown.stderr);
         assert!(shown.status.success() && text.contains("INSTANCE"), "{text}{error}");
     }
     let chat = ask(&["run", "--tls-ca", &certificate, "--max-tokens", "3"], b"hello\n");
@@ -318,7 +323,9 @@ fn no_command_passes_control_characters_to_a_terminal() {
     let choice = json!({"text": ESCAPES, "delta": {"content": ESCAPES}});
     let stream = format!("data: {}\n\ndata: [DONE]\n\n", json!({"choices": [choice]}));
     let streaming = || scripted_server(vec![listing.clone(), stream.clone(), stream.clone()]);
-    let (chat, bench, listing) = (streaming(), streaming(), scripted_server(vec![listing.clone()]));
+    let chat = streaming();
+    let bench = streaming();
+    let listing = scripted_server(vec![listing.clone()]);
     write("prompts", json!({"prompt": "a"}));
     let generate = "generate tiny --prompt a --max-tokens 2 --logit-bias 27=100";
     for line in [

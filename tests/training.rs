@@ -124,7 +124,8 @@ fn a_pause_holds_the_requests_of_every_instance() {
     kept.next().unwrap();
     assert_eq!(call(&first, "/pause?mode=keep&clear_cache=false", json!({})), json!({"status": "paused"}));
     let late = case.node(Some(&first), &[]);
-    let (before, nodes) = (steps(&second), [&first, &second, &late]);
+    let before = steps(&second);
+    let nodes = [&first, &second, &late];
     let held = nodes.map(|node| node.stream(json!({"prompt": prompt(), "max_tokens": 4, "ignore_eos": true})));
     until("the requests to wait", || nodes.map(Node::busy) == [1, 2, 1]);
     assert!(nodes.iter().all(|node| get(node, "/is_paused")["is_paused"] == true));
@@ -182,8 +183,10 @@ fn a_kept_request_recomputes_its_kv_with_the_new_weights() {
 
 #[test]
 fn new_weights_reach_every_instance_and_never_hit_old_kv() {
-    let (case, disk) = (Case::new(), tempfile::tempdir().unwrap());
-    let ([old, new], on_disk) = ([0, 1].map(|seed| case.reference(seed)), ["--kv-disk", disk.path().to_str().unwrap()]);
+    let case = Case::new();
+    let disk = tempfile::tempdir().unwrap();
+    let [old, new] = [0, 1].map(|seed| case.reference(seed));
+    let on_disk = ["--kv-disk", disk.path().to_str().unwrap()];
     let first = case.node(None, &on_disk);
     let second = case.node(Some(&first), &[]);
     assert_same(&first, &old, "default");
@@ -206,7 +209,8 @@ fn new_weights_reach_every_instance_and_never_hit_old_kv() {
 #[test]
 fn a_checkpoint_that_fails_its_checks_changes_nothing() {
     let case = Case::new();
-    let (node, truncated) = (case.node(None, &["-pp", "2"]), case.checkpoint(1));
+    let node = case.node(None, &["-pp", "2"]);
+    let truncated = case.checkpoint(1);
     std::fs::File::options().write(true).open(truncated.join(WEIGHTS)).unwrap().set_len(100_000).unwrap();
     assert_error(update(&node, &truncated), 400, WEIGHTS);
     assert_error(update(&node, &case.write("wide", 1, json!({"intermediate_size": 128}))), 400, "differs");
@@ -219,12 +223,14 @@ fn a_checkpoint_that_fails_its_checks_changes_nothing() {
 fn new_weights_take_the_memory_of_the_old_ones() {
     let case = Case::new();
     let dir = case.write("0", 0, json!({"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 12}));
-    let (node, weights) = (Node::start(&dir, &name(), 64, None, &["--enable-training-api"]), dir.join(WEIGHTS));
+    let node = Node::start(&dir, &name(), 64, None, &["--enable-training-api"]);
+    let weights = dir.join(WEIGHTS);
     let peak = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid().as_raw_pid())).unwrap();
         1024 * status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap()
     };
-    let (before, size) = (peak(), weights.metadata().unwrap().len());
+    let before = peak();
+    let size = weights.metadata().unwrap().len();
     assert_eq!(update(&node, &dir).0, 200);
     assert!(peak() - before < size / 2, "{} more bytes for weights of {size}", peak() - before);
 }
@@ -232,7 +238,8 @@ fn new_weights_take_the_memory_of_the_old_ones() {
 #[test]
 fn processed_logprobs_include_the_temperature() {
     let case = Case::new();
-    let (raw, processed) = (case.reference(0), case.node(None, &["--logprobs-mode", "processed_logprobs"]));
+    let raw = case.reference(0);
+    let processed = case.node(None, &["--logprobs-mode", "processed_logprobs"]);
     let config = get(&processed, "/server_info?config_format=json")["vllm_config"].take();
     assert_eq!(config["model_config"]["logprobs_mode"], "processed_logprobs");
     assert_eq!(config["lora_config"], json!({"max_lora_rank": 16, "max_loras": 8}));
@@ -245,7 +252,9 @@ fn processed_logprobs_include_the_temperature() {
         top.sort_by(|a, b| b.total_cmp(a));
         top
     };
-    let (raw, whole, truncated) = (top(&raw, 0), top(&processed, 0), top(&processed, 3));
+    let raw = top(&raw, 0);
+    let whole = top(&processed, 0);
+    let truncated = top(&processed, 3);
     assert_close(&[whole[0] - whole[2], truncated[0] - truncated[2]], &[2.0 * (raw[0] - raw[2]); 2], "temperature");
     assert_close(&[truncated.iter().map(|logprob| logprob.exp()).sum()], &[1.0], "top-k");
 }
@@ -269,7 +278,8 @@ fn a_node_wakes_with_the_weights_and_adapters_that_it_had() {
     assert_eq!(update(&node, &case.checkpoint(1)).0, 200);
     load(&node, "tuned", &path(LLAMA, "a"));
     let tuned = || call(&node, "/v1/completions", json!({"model": "tuned", "prompt": prompt(), "temperature": 0}));
-    let (before, version) = (tuned(), call(&node, GENERATE, request(1))["weight_version"].take());
+    let before = tuned();
+    let version = call(&node, GENERATE, request(1))["weight_version"].take();
     let mut held = stream(&node, None);
     held.next().unwrap();
     call(&node, "/pause?mode=keep", json!({}));

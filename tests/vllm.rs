@@ -157,7 +157,8 @@ fn quantization_must_match_the_weights() {
     let (code, said) = refusal(vllm(plain.path(), "--quantization fp8"));
     assert!(code == Some(1) && said.contains("not converted"), "{said}");
 
-    let (int4, mut config) = (tempfile::tempdir().unwrap(), model.config);
+    let int4 = tempfile::tempdir().unwrap();
+    let mut config = model.config;
     (config["hidden_size"], config["intermediate_size"], config["head_dim"]) = (128.into(), 128.into(), 128.into());
     synth_int4_to(int4.path(), &config, 1).unwrap();
     write_tokenizer(int4.path(), config["vocab_size"].as_u64().unwrap() as usize).unwrap();
@@ -210,7 +211,8 @@ fn data_parallel_instances_form_one_pool() {
 #[test]
 fn prompt_logprobs_are_those_of_echo() {
     let (model, dir) = golden("qwen3");
-    let (server, prompt) = (Server::start(vllm(dir.path(), "")), [&model.prompt[..], &model.greedy[..4]].concat());
+    let server = Server::start(vllm(dir.path(), ""));
+    let prompt = [&model.prompt[..], &model.greedy[..4]].concat();
     let echo = json!({"prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0});
     let expected = complete(&server, &echo)["choices"][0]["logprobs"]["token_logprobs"].take();
     for count in [0, 3] {

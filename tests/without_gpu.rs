@@ -96,7 +96,8 @@ fn model_with(folder: &Path, libraries: &Path, fields: &Value) -> String {
         "rope_theta": 10000.0, "tie_word_embeddings": false, "attention_bias": false, "mlp_bias": false
     });
     config.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
-    let (file, out) = (folder.join("config.json"), folder.join("model"));
+    let file = folder.join("config.json");
+    let out = folder.join("model");
     std::fs::write(&file, config.to_string()).unwrap();
     let mut synth = distkv(libraries, &["model", "synth", "--config"]);
     let output = run(synth.arg(&file).arg("--out").arg(&out));
@@ -253,7 +254,8 @@ fn a_step_waits_for_creditors_on_the_same_gpu() {
 fn the_nodes_of_one_process_wait_for_a_starved_thread() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
-    let (model, starve) = (model(folder.path(), &libraries), libraries.join("starve.so"));
+    let model = model(folder.path(), &libraries);
+    let starve = libraries.join("starve.so");
     compile("starved_threads.c", &[], &starve);
     let (posted, stderr) = generate_with_creditors(&libraries, &model, "auto", &[("LD_PRELOAD", &starve)]);
     assert!(posted < 39 && !stderr.contains("WARN"), "{posted} queries were posted: {stderr}");
@@ -290,7 +292,8 @@ fn no_request_waits_for_gemm_autotuning() {
 
 #[test]
 fn a_vision_tower_is_tuned_before_the_pool_is_sized_unless_results_must_be_batch_invariant() {
-    let (folder, model) = (tempfile::tempdir().unwrap(), crate::common::vision::VisionModel::write("qwen3-vl"));
+    let folder = tempfile::tempdir().unwrap();
+    let model = crate::common::vision::VisionModel::write("qwen3-vl");
     let libraries = libraries(folder.path(), &[]);
     let tunes = |options: &[&str]| {
         let mut serve = distkv(&libraries, &["serve", model.dir.path().to_str().unwrap(), "--device", "cuda:0"]);
@@ -459,7 +462,8 @@ fn graphs_are_measured_with_adapters_if_the_node_takes_them() {
         let said = Server::start(serve).kill();
         said.split("of a CUDA graph bytes=").nth(1).unwrap().split_whitespace().next().unwrap().parse().unwrap()
     };
-    let (plain, adapted) = (graph_bytes(&[]), graph_bytes(&["--enable-lora"]));
+    let plain = graph_bytes(&[]);
+    let adapted = graph_bytes(&["--enable-lora"]);
     assert!(adapted > plain * 3 / 2, "{adapted} bytes with adapters, and {plain} without");
 }
 
@@ -485,7 +489,8 @@ fn graphs_have_their_memory_and_are_captured_before_the_node_is_ready() {
     // The trace would fill a pipe that nobody reads.
     let log = folder.path().join("log");
     let mut node = serve.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
-    let (said, started) = (|| std::fs::read_to_string(&log).unwrap(), Instant::now());
+    let said = || std::fs::read_to_string(&log).unwrap();
+    let started = Instant::now();
     while !said().contains("distkv: ready") {
         assert!(node.try_wait().unwrap().is_none() && started.elapsed() < TIMEOUT, "{:?}", said().lines().last());
         std::thread::sleep(Duration::from_millis(50));
@@ -519,8 +524,8 @@ mod long {
         let mut third = vec![0; file.metadata().unwrap().len() as usize / 3];
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut third, 0).unwrap();
 
-        let (log, arguments) =
-            (folder.path().join("loaded"), ["--device", "cuda:0", "--max-tokens", "1", "--log", "info"]);
+        let log = folder.path().join("loaded");
+        let arguments = ["--device", "cuda:0", "--max-tokens", "1", "--log", "info"];
         let mut command =
             distkv(&libraries, &["generate", "--model", &model, "--prompt", "a", "--kv-tokens-per-node", "64"]);
         let output = run(command.args(arguments).env("FAKE_CUDA_LOADED", &log));

@@ -37,7 +37,8 @@ fn main() {
     let header = fs::read_to_string(root.join("cuda/api.h")).expect("cuda/api.h is part of the tree");
     fs::write(out.join("cuda_api.rs"), structs(&header)).expect("the output folder can be written");
 
-    let (mut images, mut version) = (String::new(), 0);
+    let mut images = String::new();
+    let mut version = 0;
     let missing = match nvcc(&root) {
         Ok(nvcc) => {
             let (major, minor) = release(&nvcc).expect("it ran before");
@@ -146,7 +147,8 @@ fn compile(nvcc: &Path, major: u32, root: &Path, out: &Path) -> Vec<(String, Pat
     // Drivers before CUDA 12.4 cannot decompress what `--compress-mode=size` writes.
     let compression = if major >= 13 { "--compress-mode=size" } else { "-Xfatbin=-compress-all" };
     let targets: Vec<&str> = targets().into_iter().map(|(_, gencode)| gencode).collect();
-    let (cuda, mut files) = (root.join("cuda"), BTreeMap::new());
+    let cuda = root.join("cuda");
+    let mut files = BTreeMap::new();
     read_sources(&cuda, &cuda, &mut files);
     let mut compiler = DefaultHasher::new();
     (version, &targets).hash(&mut compiler);
@@ -274,7 +276,8 @@ fn structs(header: &str) -> String {
             let (field, comment) = line.split_once("//").unwrap_or((line, ""));
             let Some(field) = field.trim().strip_suffix(';') else { fail() };
             let Some(at) = field.rfind([' ', '*']) else { fail() };
-            let (kind, name) = (field[..=at].trim(), field[at + 1..].trim());
+            let kind = field[..=at].trim();
+            let name = field[at + 1..].trim();
             let kind = match kind.strip_prefix("const ").unwrap_or(kind) {
                 pointer if pointer.ends_with('*') => "u64",
                 "uint32_t" => "u32",

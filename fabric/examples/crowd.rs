@@ -36,7 +36,8 @@ fn round(peers: usize, io_uring: bool) -> (f64, f64) {
             .expect("client poll failed");
         hub.poll(&mut |_| {}).expect("hub poll failed");
     }
-    let (mut all, mut empty) = (Duration::MAX, Duration::MAX);
+    let mut all = Duration::MAX;
+    let mut empty = Duration::MAX;
     for _ in 0..300 {
         for peer in &to_hub {
             client.send(*peer, &[7; 64]).expect("cannot send");

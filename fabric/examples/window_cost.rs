@@ -103,7 +103,8 @@ fn report(what: &str, mut times: Vec<Duration>, each: usize) {
 }
 
 fn registrations(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: &str) -> Outcome<()> {
-    let (mut register_times, mut release_times) = (Vec::new(), Vec::new());
+    let mut register_times = Vec::new();
+    let mut release_times = Vec::new();
     for _ in 0..rounds {
         let start = Instant::now();
         // SAFETY: the range is inside `memory`, which is passed as the owner.
@@ -127,7 +128,8 @@ fn windows(pair: &Pair, memory: &Arc<Memory>, size: usize, rounds: usize, name: 
     report(&format!("{name}: allocate and free a window"), allocations, 1);
     for count in [1, LAYERS] {
         let mut windows = (0..count).map(|_| Window::new(&pair.pd)).collect::<Outcome<Vec<_>>>()?;
-        let (mut bound, mut release_times) = (Vec::new(), Vec::new());
+        let mut bound = Vec::new();
+        let mut release_times = Vec::new();
         for _ in 0..rounds {
             let binds: Vec<ibv_send_wr> =
                 windows.iter_mut().enumerate().map(|(i, w)| w.bind(&region, i * size, size)).collect();
@@ -240,7 +242,8 @@ impl Pair {
             max_recv_sge: 1,
             max_inline_data: 0,
         };
-        let (qp_context, srq) = (ptr::null_mut(), ptr::null_mut());
+        let qp_context = ptr::null_mut();
+        let srq = ptr::null_mut();
         for qp in [&mut pair.owner, &mut pair.peer] {
             let mut init =
                 ibv_qp_init_attr { qp_context, send_cq: cq, recv_cq: cq, srq, cap, qp_type: IBV_QPT_RC, sq_sig_all: 0 };
@@ -304,7 +307,8 @@ impl Pair {
 
     /// Posts `requests` and returns the completion status of the last one, or of the first that failed.
     fn status(&self, qp: *mut ibv_qp, mut requests: Vec<ibv_send_wr>) -> Outcome<u32> {
-        let (first, last) = (requests.as_mut_ptr(), requests.len() - 1);
+        let first = requests.as_mut_ptr();
+        let last = requests.len() - 1;
         for i in 0..last {
             // SAFETY: `i` and `i + 1` are in bounds.
             unsafe { (*first.add(i)).next = first.add(i + 1) };
@@ -331,7 +335,8 @@ impl Pair {
     /// Checks that the peer's write succeeds through a bound window and fails after invalidation. The failure breaks
     /// both queue pairs, so use a dedicated `Pair`.
     fn verify_windows(&self) -> Outcome<()> {
-        let (source, target) = (Memory::new(4096).map_err(text)?, Memory::new(4096).map_err(text)?);
+        let source = Memory::new(4096).map_err(text)?;
+        let target = Memory::new(4096).map_err(text)?;
         source.write(0, b"let in").map_err(text)?;
         let from = Mr::register(&self.pd, &source, MrAccess::Local).map_err(text)?;
         let to = Mr::register(&self.pd, &target, MrAccess::Windows).map_err(text)?;

@@ -46,7 +46,8 @@ pub fn standby_ports(config: &VerbsConfig) -> Vec<(String, String)> {
 
 fn all_rails(config: &VerbsConfig) -> Option<device::Rails> {
     let sysfs = Path::new(SYSFS);
-    let (found, near) = (device::discover(Lib::get().ok()?, sysfs).ok()?, config.near.locate(sysfs).ok()?);
+    let found = device::discover(Lib::get().ok()?, sysfs).ok()?;
+    let near = config.near.locate(sysfs).ok()?;
     Some(device::rails(&found.devices, &near, &VerbsConfig { max_rails: usize::MAX, ..config.clone() }))
 }
 
@@ -93,7 +94,8 @@ mod tests {
             let adapter = |&distance| Adapter { name: String::new(), distance, gigabits: None };
             on_closest_switch(&distances.iter().map(adapter).collect::<Vec<_>>())
         };
-        let (own, neighbor) = (Distance::Bridge(4), Distance::Bridge(8));
+        let own = Distance::Bridge(4);
+        let neighbor = Distance::Bridge(8);
         assert_eq!(count(&[own, own, own, own, neighbor, Distance::Node, Distance::System]), 4);
         assert_eq!(count(&[own, Distance::Node, Distance::Node]), 1);
         // Other GPUs or ranks are as close to these.

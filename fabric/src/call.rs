@@ -129,7 +129,8 @@ impl Messenger {
         if self.receive()? == 0 && self.events.is_empty() && !timeout.is_zero() {
             let is_full = self.connections.values().any(|connection| connection.is_full);
             let interval = if is_full { Some(FULL_INTERVAL) } else { self.heartbeat.map(|(interval, _)| interval) };
-            let (timeout, started) = (interval.map_or(timeout, |interval| interval.min(timeout)), Instant::now());
+            let timeout = interval.map_or(timeout, |interval| interval.min(timeout));
+            let started = Instant::now();
             self.transport.wait(timeout)?;
             self.receive()?;
             // The next call notices a suspension during the wait.
@@ -161,7 +162,8 @@ impl Messenger {
 
     /// Returns the number of the transport's events.
     fn receive(&mut self) -> Result<usize> {
-        let (Self { transport, connections, limit, events, .. }, mut unwanted) = (self, Vec::new());
+        let Self { transport, connections, limit, events, .. } = self;
+        let mut unwanted = Vec::new();
         let count = transport.poll(&mut |event| match event {
             Event::Accepted { peer, .. } if connections.len() >= MAX_CONNECTIONS => unwanted.push(peer),
             Event::Accepted { peer, hello } => {
@@ -189,7 +191,9 @@ impl Messenger {
 
 impl Connection {
     fn new(limit: usize) -> Self {
-        let (arriving, outgoing, progressed) = (Vec::new(), VecDeque::new(), Instant::now());
+        let arriving = Vec::new();
+        let outgoing = VecDeque::new();
+        let progressed = Instant::now();
         Self { limit, arriving, missing: 0, outgoing, posted: 0, is_full: false, patience: None, progressed }
     }
 
@@ -262,7 +266,8 @@ mod tests {
 
     #[test]
     fn messages_arrive_whole_within_their_limits() {
-        let (mut caller, mut callee) = (Messenger::new(tcp(), 0), Messenger::new(tcp(), 1 << 20));
+        let mut caller = Messenger::new(tcp(), 0);
+        let mut callee = Messenger::new(tcp(), 1 << 20);
         let message =
             |first: u8, len: usize| (0..len).map(|at| first.wrapping_add((at % 251) as u8)).collect::<Vec<_>>();
         let mut call = |request| {
@@ -278,7 +283,9 @@ mod tests {
 
     #[test]
     fn a_call_to_a_peer_that_does_not_reply_ends() {
-        let (mut caller, silent, patience) = (Messenger::new(tcp(), 0), tcp(), Duration::from_millis(100));
+        let mut caller = Messenger::new(tcp(), 0);
+        let silent = tcp();
+        let patience = Duration::from_millis(100);
         caller.call(&silent.address(), vec![1], 1, patience).unwrap();
         assert_eq!(outcome(&mut caller, &mut Messenger::new(tcp(), 0)), Incoming::Closed(Error::Silent(patience)));
     }
@@ -286,7 +293,8 @@ mod tests {
     #[test]
     fn frames_must_add_up_and_each_counts_as_progress() {
         let frame = |missing: u64, part: &[u8]| [&missing.to_le_bytes(), part].concat();
-        let (mut connection, before) = (Connection::new(4), Instant::now());
+        let mut connection = Connection::new(4);
+        let before = Instant::now();
         assert_eq!(connection.receive(&frame(3, b"a")), Ok(None));
         assert!(connection.progressed >= before);
         assert_eq!(connection.receive(&[]), Ok(None));

@@ -244,7 +244,8 @@ impl<C: Connection> Connections<C> {
     pub fn prepare_to_sleep(&mut self, timeout: Duration) -> Result<Duration> {
         let mut has_deadline = false;
         for (peer, connection) in self.peers.iter_mut() {
-            let (writable, (state, socket)) = (connection.has_output(), connection.parts());
+            let writable = connection.has_output();
+            let (state, socket) = connection.parts();
             has_deadline |= state.phase != Phase::Open;
             if writable != state.watches_writable {
                 let flags = if writable { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
@@ -328,7 +329,8 @@ pub(crate) trait Driver {
     #[cold]
     fn accept_backlog(&mut self, sink: &mut Sink<'_>) -> Result<()> {
         for _ in 0..ACCEPTS_PER_POLL {
-            let (accepting, connections) = (self.is_accepting(), self.connections());
+            let accepting = self.is_accepting();
+            let connections = self.connections();
             let timeout = connections.handshake_timeout;
             if connections.half_open.len() >= connections.max_half_open {
                 if !connections.has_backlog()? {
@@ -384,7 +386,8 @@ pub(crate) trait Driver {
         let mut work = std::mem::replace(&mut connections.active, std::mem::take(&mut connections.work));
         for peer in work.drain(..) {
             let Some(mut connection) = self.connections().peers.take(peer) else { continue };
-            let (outcome, connections) = (self.advance(peer, &mut connection, sink), self.connections());
+            let outcome = self.advance(peer, &mut connection, sink);
+            let connections = self.connections();
             if !connection.state().is_handshaking() {
                 connections.finish_handshake(peer);
             }

@@ -95,7 +95,9 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, Violation> {
         _ => return Err(Violation("unknown frame kind")),
     };
     let Some(header) = bytes.get(..length) else { return Ok(None) };
-    let (flags, notify, len) = (header[1], u32_at(header, 4), u64_at(header, 8));
+    let flags = header[1];
+    let notify = u32_at(header, 4);
+    let len = u64_at(header, 8);
     if header[2..4] != [0, 0] {
         return Err(Violation("reserved bytes of a frame are set"));
     }

@@ -344,7 +344,8 @@ mod tests {
 
     #[test]
     fn dropping_a_transport_closes_unaccepted_connections() {
-        let (mut a, b) = (LoopbackTransport::bind(), LoopbackTransport::bind());
+        let mut a = LoopbackTransport::bind();
+        let b = LoopbackTransport::bind();
         let peer = a.connect(&b.address(), b"").unwrap();
         drop(b);
         let mut closed = Vec::new();

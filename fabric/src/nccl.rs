@@ -149,7 +149,9 @@ impl Transport for NcclTransport {
         let key = Key::decode(&remote.0, Issuer::Nccl)?;
         key.check(remote_offset, len)?;
         let from = self.transfers.regions.gpu_source(region, local_offset, len)?.clone();
-        let (region, token, offset) = (key.region, key.token, remote_offset);
+        let region = key.region;
+        let token = key.token;
+        let offset = remote_offset;
         self.transfers
             .post(peer, Post::Copy(Copy { from, from_offset: local_offset, len, region, token, offset, notify }))?;
         self.transfers.start_sends(&mut self.tcp);

@@ -377,7 +377,8 @@ impl Transport for OfiTransport {
         let header = frame::write_header(&WriteFrame::new(&write, Issuer::Ofi)?);
         let memory = self.regions.source(write.local, write.local_offset, write.len)?.clone();
         self.reserve(peer, WRITE_HEADER)?;
-        let (offset, len) = (write.local_offset as usize, write.len as usize);
+        let offset = write.local_offset as usize;
+        let len = write.len as usize;
         self.connections.peers.get_mut(peer)?.queue.push_write(Outgoing { header, memory, offset, len }, 0);
         self.send_queued(peer)
     }

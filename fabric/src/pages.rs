@@ -103,8 +103,8 @@ mod tests {
     /// Creates a fake `/sys/kernel/mm` with these huge page counts and this `shmem_enabled` setting.
     fn kernel(counts: &[(&str, usize)], shmem: Option<&str>) -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("create a temporary directory");
-        let (pages, transparent) =
-            (folder.path().join("hugepages/hugepages-2048kB"), folder.path().join("transparent_hugepage"));
+        let pages = folder.path().join("hugepages/hugepages-2048kB");
+        let transparent = folder.path().join("transparent_hugepage");
         if !counts.is_empty() {
             fs::create_dir_all(&pages).expect("create a directory");
         }

@@ -50,7 +50,8 @@ impl From<Security> for Options {
 
 impl Options {
     pub fn ofi_config(&self) -> ofi::Config {
-        let (near, local_rank) = (self.rdma.near.clone(), self.rdma.local_rank);
+        let near = self.rdma.near.clone();
+        let local_rank = self.rdma.local_rank;
         ofi::Config { selection: self.ofi.clone(), near, local_rank, ..Default::default() }
     }
 }

@@ -98,13 +98,16 @@ impl VerbsTransport {
     /// Like [`bind`](Self::bind), with a libibverbs that the caller has loaded.
     #[doc(hidden)]
     pub fn with_library(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let (mut ports, regions) = (Ports::open(lib, config)?, Regions::default());
+        let mut ports = Ports::open(lib, config)?;
+        let regions = Regions::default();
         let Config { advertise, max_half_open, handshake_timeout, .. } = &ports.config;
         let connections = Connections::listen(address, advertise.as_deref(), *max_half_open, *handshake_timeout)?;
         ports.watch(&connections.poller)?;
         // A port that came up after device discovery, but before the epoll registration, produced no event.
         ports.check_standby_ports(&connections.poller, &regions);
-        let (history, tokens, buffer) = (History::default(), Vec::with_capacity(16), Box::new([0; BUFFER]));
+        let history = History::default();
+        let tokens = Vec::with_capacity(16);
+        let buffer = Box::new([0; BUFFER]);
         Ok(Self { connections, secret, ports, regions, history, tokens, buffer })
     }
 
@@ -159,7 +162,8 @@ impl VerbsTransport {
     fn handle_async_events(&mut self, at: usize) {
         let Some(rail) = self.ports.rails.get_mut(at) else { return };
         let mut broken = Vec::new();
-        let (port, name) = (rail.port.port, rail.name.clone());
+        let port = rail.port.port;
+        let name = rail.name.clone();
         // Even a brief port outage closes the port's connections.
         let mut ended = None;
         objects::drain_async_events(&rail.context, |incident| match incident {

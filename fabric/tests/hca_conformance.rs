@@ -150,7 +150,8 @@ fn memory_window_grants_access_to_one_queue_pair() {
     let _lock = lock_hca();
     let shape = Params { memory_access: IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND, ..PARAMS };
     let (a, b) = pair(PARAMS, shape);
-    let (c, d) = (End::new(PARAMS), b.another_qp());
+    let c = End::new(PARAMS);
+    let d = b.another_qp();
     // SAFETY: `d` was just created.
     let number = unsafe { (*d).qp_num };
     c.connect(c.qp, &b.params, number);
@@ -212,7 +213,8 @@ fn invalid_window_bind_fails_the_queue_pair() {
             (mw, (*mw).rkey)
         };
         let whole = (a.at(0), MEMORY as u64);
-        let (new_key, status) = (first ^ 1, IBV_WC_MW_BIND_ERR);
+        let new_key = first ^ 1;
+        let status = IBV_WC_MW_BIND_ERR;
         let (chain, expected) = match case {
             // Cases: unchanged rkey, range past the end, second bind, region without `IBV_ACCESS_MW_BIND`.
             0 => (vec![Wr::bind(1, mw, first, a.mr, whole)], vec![(1, status)]),
@@ -311,13 +313,15 @@ fn oversized_inline_data_and_unsupported_opcodes_are_rejected() {
 #[test]
 fn state_transitions_enforce_order_and_attribute_masks() {
     let _lock = lock_hca();
-    let (a, b) = (End::new(PARAMS), End::new(Params { shared: false, ..PARAMS }));
+    let a = End::new(PARAMS);
+    let b = End::new(Params { shared: false, ..PARAMS });
     let send = [Wr::send(1, (0, 1), 0)];
     assert_eq!(b.receive([0]), libc::EINVAL, "receives cannot be posted in RESET");
     assert_eq!(a.post(&send), Err((libc::EINVAL, 0)));
     assert_eq!(a.to_rtr(a.qp, &b.params, b.number()), libc::EINVAL, "RTR requires INIT first");
     let init = ibv_qp_attr { qp_state: IBV_QPS_INIT, port_num: 1, ..Default::default() };
-    let (port, access) = (IBV_QP_PORT | IBV_QP_PKEY_INDEX, IBV_QP_ACCESS_FLAGS);
+    let port = IBV_QP_PORT | IBV_QP_PKEY_INDEX;
+    let access = IBV_QP_ACCESS_FLAGS;
     assert_eq!(a.modify(a.qp, init, IBV_QP_STATE | port), libc::EINVAL, "INIT requires access flags");
     assert_eq!(
         a.modify(a.qp, init, IBV_QP_STATE | port | access | IBV_QP_TIMEOUT),
@@ -474,10 +478,12 @@ fn destroying_a_cq_waits_for_event_acknowledgment() {
     b.arm(b.recv_cq);
     a.post(&[Wr::send(1, (0, 1), 0)]).unwrap();
     a.sent(1);
-    let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
+    let mut cq = ptr::null_mut();
+    let mut context = ptr::null_mut();
     // SAFETY: the channel is alive, and both outputs are writable.
     assert_eq!(unsafe { (lib().ibv_get_cq_event)(b.channel, &mut cq, &mut context) }, 0);
-    let (delay, start) = (Duration::from_millis(50), Instant::now());
+    let delay = Duration::from_millis(50);
+    let start = Instant::now();
     let cq = cq.expose_provenance();
     let acker = std::thread::spawn(move || {
         std::thread::sleep(delay);
@@ -652,7 +658,8 @@ fn gid_pkey_and_lid_changes_raise_async_events() {
     knob("software_hca_lid", (1, 7));
     assert_eq!(b.async_events(), [IBV_EVENT_GID_CHANGE, IBV_EVENT_PKEY_CHANGE, IBV_EVENT_LID_CHANGE]);
     assert_eq!(a.async_events(), [], "the other device gets no events");
-    let (mut now, mut pkey) = (ibv_gid::default(), 0);
+    let mut now = ibv_gid::default();
+    let mut pkey = 0;
     // SAFETY: the context is open, and the outputs are writable.
     unsafe {
         assert_eq!((lib().ibv_query_gid)(b.context, 1, 2, &mut now), 0);

@@ -206,7 +206,8 @@ fn child_process_transparent() {
 fn peer_maps_and_writes_the_same_huge_pages() {
     let _kernel = KernelSettings::with(12);
     let new = || Node { transport: Box::new(ShmTransport::bind(ShmConfig::default()).unwrap()), seen: Vec::new() };
-    let (mut a, mut b) = (new(), new());
+    let mut a = new();
+    let mut b = new();
     let (to_b, _) = join(&mut a, &mut b, b"a");
     let dest = Memory::new(6 * MIB).unwrap();
     let source = Memory::new(6 * MIB).unwrap();

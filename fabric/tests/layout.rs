@@ -82,7 +82,8 @@ fn size_of_field<S, F>(_field: fn(&S) -> *const F) -> usize {
 /// Compiles and runs a C program that evaluates the expressions, and returns their values in order.
 fn evaluate_in_c(expressions: &[String]) -> Vec<u64> {
     let folder = tempfile::tempdir().expect("a temporary directory can be created");
-    let (source, program) = (folder.path().join("layout.c"), folder.path().join("layout"));
+    let source = folder.path().join("layout.c");
+    let program = folder.path().join("layout");
     let mut text = String::from("#include <stdio.h>\n");
     for (header, _) in HEADERS {
         writeln!(text, "#include <{header}>").expect("writing to a String cannot fail");

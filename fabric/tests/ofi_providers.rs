@@ -92,7 +92,8 @@ fn fail_a_send(a: &mut Node, b: &mut Node, (to_b, to_a): (PeerId, PeerId)) {
 #[test]
 fn efa_error_about_a_dead_peer_spares_the_node_and_its_connections() {
     let fake = Fake::efa();
-    let (mut a, mut b) = (fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
     let ids = connect(&mut a, &mut b);
     a.transport.send(ids.0, b"<handshake with a dead peer fails>").unwrap();
     drive([&mut a, &mut b], |[_, b]| b.messages_len() == 1 && fake.calls("read_event").len() == 1);
@@ -102,7 +103,9 @@ fn efa_error_about_a_dead_peer_spares_the_node_and_its_connections() {
 #[test]
 fn efa_error_that_may_have_lost_a_message_closes_every_connection_of_the_endpoint() {
     let fake = Fake::efa();
-    let (mut a, mut b, mut c) = (fake.node(), fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
+    let mut c = fake.node();
     connect(&mut c, &mut b);
     let (to_b, _) = connect(&mut a, &mut b);
     a.transport.send(to_b, b"<receiver drops this>").unwrap();
@@ -118,7 +121,8 @@ fn efa_error_that_may_have_lost_a_message_closes_every_connection_of_the_endpoin
 fn efa_reconnects_after_a_failed_send_whichever_side_connects() {
     for sender_connects in [true, false] {
         let fake = Fake::efa();
-        let (mut a, mut b) = (fake.node(), fake.node());
+        let mut a = fake.node();
+        let mut b = fake.node();
         for _ in 0..3 {
             let ids = connect(&mut a, &mut b);
             exchange(&mut a, &mut b, ids);
@@ -135,7 +139,8 @@ fn efa_reconnects_after_a_failed_send_whichever_side_connects() {
 #[test]
 fn efa_reconnects_after_sends_have_failed_in_both_directions() {
     let fake = Fake::efa();
-    let (mut a, mut b) = (fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
     let ids = connect(&mut a, &mut b);
     b.transport.send(ids.1, b"<send fails>").unwrap();
     fail_a_send(&mut a, &mut b, ids);
@@ -147,7 +152,8 @@ fn efa_reconnects_after_sends_have_failed_in_both_directions() {
 #[test]
 fn efa_failed_send_closes_the_other_connections_to_that_peer() {
     let fake = Fake::efa();
-    let (mut a, mut b) = (fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
     connect(&mut b, &mut a);
     let ids = connect(&mut a, &mut b);
     fail_a_send(&mut a, &mut b, ids);
@@ -157,7 +163,9 @@ fn efa_failed_send_closes_the_other_connections_to_that_peer() {
 #[test]
 fn efa_failed_send_spares_the_connections_to_other_peers() {
     let fake = Fake::efa();
-    let (mut a, mut b, mut c) = (fake.node(), fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
+    let mut c = fake.node();
     let ids = connect(&mut a, &mut b);
     fail_a_send(&mut a, &mut b, ids);
     let with_c = connect(&mut a, &mut c);
@@ -176,8 +184,11 @@ fn efa_failed_send_spares_the_connections_to_other_peers() {
 #[test]
 fn efa_repeated_report_of_a_failed_send_is_not_blamed_on_another_connection() {
     let fake = Fake::efa();
-    let (mut a, mut b, mut c) = (fake.node(), fake.node(), fake.node());
-    let ((to_b, _), with_c) = (connect(&mut a, &mut b), connect(&mut a, &mut c));
+    let mut a = fake.node();
+    let mut b = fake.node();
+    let mut c = fake.node();
+    let (to_b, _) = connect(&mut a, &mut b);
+    let with_c = connect(&mut a, &mut c);
     a.transport.send(to_b, &b"<send fails>".repeat(2000)).unwrap();
     drive([&mut a], |[a]| a.closed().len() == 1);
     exchange(&mut a, &mut c, with_c);
@@ -187,9 +198,11 @@ fn efa_repeated_report_of_a_failed_send_is_not_blamed_on_another_connection() {
 fn efa_messages_need_no_round_trip() {
     const LEN: usize = 1 << 20;
     let fake = Fake::efa();
-    let (mut a, mut b) = (fake.node(), fake.node());
+    let mut a = fake.node();
+    let mut b = fake.node();
     let (to_b, _) = connect(&mut a, &mut b);
-    let ((source, local), (target, _, key)) = (a.region(LEN, Access::LocalOnly), b.target(LEN));
+    let (source, local) = a.region(LEN, Access::LocalOnly);
+    let (target, _, key) = b.target(LEN);
     source.write(0, &pattern(LEN, 1)).unwrap();
     a.transport.write(to_b, write(local, LEN as u64, &key, Some(1))).unwrap();
     drive([&mut a, &mut b], |[_, b]| b.notified() == [1]);
@@ -208,10 +221,11 @@ fn registered_bytes_do_not_depend_on_the_size_of_a_guarded_region() {
     }
     let registered = [4 << 10, 64 << 20].map(|len| {
         let fake = Fake::efa();
-        let (mut a, mut b) = (fake.node(), fake.node());
+        let mut a = fake.node();
+        let mut b = fake.node();
         let (to_b, _) = connect(&mut a, &mut b);
-        let ((_, local), (_, pool)) =
-            (a.region(64, Access::LocalOnly), b.region(len, Access::Guarded(Arc::new(Anyone))));
+        let (_, local) = a.region(64, Access::LocalOnly);
+        let (_, pool) = b.region(len, Access::Guarded(Arc::new(Anyone)));
         a.transport.write(to_b, write(local, 64, &b.transport.remote_key(pool).unwrap(), Some(1))).unwrap();
         drive([&mut a, &mut b], |[_, b]| b.notified() == [1]);
         fake.calls("register").iter().sum::<usize>()
@@ -229,7 +243,8 @@ fn sleeps() -> u64 {
 fn idle_thread_sleeps_with_every_release_of_cxi() {
     for (release, has_descriptor) in [((1, 22), false), ((2, 0), false), ((2, 1), true)] {
         let fake = Fake::compile("cxi", release, false);
-        let (mut node, before) = (fake.node(), sleeps());
+        let mut node = fake.node();
+        let before = sleeps();
         let has_slept = (0..20_000).any(|_| {
             node.poll();
             node.transport.wait(Duration::from_millis(1)).unwrap();
@@ -253,7 +268,8 @@ fn step(vnis: &str, devices: &str) -> Slingshot {
 /// Sends a message between two isolated cxi endpoints, and returns the reason for which the connection closes.
 fn close_reason(local: Slingshot, remote: Slingshot) -> Error {
     let fake = Fake::compile("cxi", (1, 22), true);
-    let (mut a, mut b) = (fake.node_with(local), fake.node_with(remote));
+    let mut a = fake.node_with(local);
+    let mut b = fake.node_with(remote);
     let to_b = a.transport.connect(&b.transport.address(), b"hello").unwrap();
     a.transport.send(to_b, b"ping").unwrap();
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());

@@ -81,8 +81,8 @@ fn make_nccl() -> Box<dyn distkv_fabric::Transport> {
     static LIB: std::sync::OnceLock<library::Lib> = std::sync::OnceLock::new();
     let lib = LIB.get_or_init(|| {
         let folder = tempfile::tempdir().unwrap();
-        let (source, output) =
-            (concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fake_nccl.c"), folder.path().join("nccl.so"));
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fake_nccl.c");
+        let output = folder.path().join("nccl.so");
         let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".into());
         let mut compiler = std::process::Command::new(compiler);
         assert!(compiler.args(["-shared", "-fPIC", "-w", source, "-o"]).arg(&output).status().unwrap().success());

@@ -20,7 +20,8 @@ fn posts_and_polls_allocate_nothing() {
     println!("{:<24}{:>12}{:>12}   allocations in {ROUNDS} rounds", "", "posts", "polls");
     for case in CASES {
         rig.run(case, WARMUP);
-        let (mut posts, mut polls) = (0, 0);
+        let mut posts = 0;
+        let mut polls = 0;
         for _ in 0..ROUNDS {
             let before = allocations();
             rig.post(case);

@@ -77,7 +77,8 @@ impl Args {
     }
 
     fn plan_options(&self) -> plan::Options {
-        let (input, output) = (self.input.clone(), self.output.clone());
+        let input = self.input.clone();
+        let output = self.output.clone();
         plan::Options { input, output, retry_failed: self.retry_failed, wait_limit: self.wait_limit() }
     }
 

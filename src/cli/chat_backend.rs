@@ -35,7 +35,9 @@ pub struct LocalModel {
 
 impl ChatBackend for LocalModel {
     fn respond(&self, messages: &[Value]) -> anyhow::Result<ResponseStream> {
-        let (api, mut request, (pieces, stream)) = (self.api.clone(), self.request.clone(), unbounded_channel());
+        let api = self.api.clone();
+        let mut request = self.request.clone();
+        let (pieces, stream) = unbounded_channel();
         request["messages"] = json!(messages);
         tokio::spawn(async move {
             let print = |text| pieces.send(Ok(Piece::Text(text))).or(Err(anyhow!("the response was stopped")));

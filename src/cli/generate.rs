@@ -101,7 +101,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     options.vllm.generation_config = "vllm".into();
     let kv_bytes = args.engine.kv_bytes(&files.config, args.kv_tokens_per_node.unwrap_or(files.config.max_positions));
     let (cluster, node) = PrivateCluster::start(&options, &files, args.nodes as usize, Some(kv_bytes))?;
-    let (load_time, mut text) = (cluster.load_time, String::new());
+    let load_time = cluster.load_time;
+    let mut text = String::new();
     let print = |piece: String| {
         text += &piece;
         Ok(if args.json { Ok(()) } else { distkv_support::write_stdout(&piece) }?)
@@ -110,7 +111,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let LocalReply { prompt_tokens: prompt_len, tokens, finish_reason, ttft, total } =
         runtime.block_on(async { LocalApi::start(node).complete(body, print).await })?;
     drop(runtime);
-    let (engine, exchange) = (cluster.instance.handle().cloned(), cluster.instance.exchange().histograms());
+    let engine = cluster.instance.handle().cloned();
+    let exchange = cluster.instance.exchange().histograms();
     cluster.stop();
     // The engine publishes the last step's counters after its tokens.
     let stats = engine.map(|engine| engine.stats()).unwrap_or_default();
@@ -162,8 +164,8 @@ fn request(args: &Args, files: &ModelFiles) -> anyhow::Result<Value> {
     let Args { temperature, top_p, seed, ref logit_bias, max_tokens, ignore_eos, .. } = *args;
     let tokenizer = files.tokenizer.as_ref().context("the model has no tokenizer")?;
     SamplingParams { temperature, top_p, logit_bias: logit_bias.clone(), ..Default::default() }.validate()?;
-    let (text, bias) =
-        (prompt_text(args)?, Value::from_iter(logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias))));
+    let text = prompt_text(args)?;
+    let bias = Value::from_iter(logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias)));
     let mut body = json!({
         "temperature": temperature, "top_p": top_p, "seed": seed, "logit_bias": bias, "max_tokens": max_tokens,
         "ignore_eos": ignore_eos,

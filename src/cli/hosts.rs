@@ -67,14 +67,17 @@ pub fn repair_binding(args: &ServeOptions) -> Result<()> {
 
 /// This host's part of a job of `ranks` ranks, whose instances have `of_instance` each. `None` for the only host.
 fn part(options: &HostOptions, ranks: u32, of_instance: u32) -> Result<Option<PartOfJob>> {
-    let (hosts, own, port) = (u32::from(options.nnodes), u32::from(options.node_rank), options.master_port);
+    let hosts = u32::from(options.nnodes);
+    let own = u32::from(options.node_rank);
+    let port = options.master_port;
     ensure!(own < hosts, "--node-rank {own} is not below --nnodes {hosts}");
     ensure!(
         ranks.is_multiple_of(hosts),
         "--nnodes {hosts} does not divide the number of ranks, {ranks}, which is the product of the tensor-, pipeline- \
              and data-parallel sizes"
     );
-    let (first, count) = (ranks / hosts * own, ranks / hosts);
+    let first = ranks / hosts * own;
+    let count = ranks / hosts;
     ensure!(
         !options.headless || first.next_multiple_of(of_instance) >= first + count,
         "--headless: the first rank of an instance runs on host {own}, and serves HTTP; omit the option there"
@@ -95,8 +98,10 @@ fn part(options: &HostOptions, ranks: u32, of_instance: u32) -> Result<Option<Pa
 /// Runs this host's ranks, each with this process's arguments. Returns `None` if this process is to serve: it is one of
 /// those ranks, a launcher has started all ranks, or it starts those of its only instance itself.
 pub fn launch_ranks(args: &ServeOptions) -> Result<Option<ExitCode>> {
-    let (instances, of_instance) = (u32::from(args.vllm.data_parallel_size), args.parallel.layout().ranks() as u32);
-    let (ranks, hosts) = (instances * of_instance, u32::from(args.hosts.nnodes));
+    let instances = u32::from(args.vllm.data_parallel_size);
+    let of_instance = args.parallel.layout().ranks() as u32;
+    let ranks = instances * of_instance;
+    let hosts = u32::from(args.hosts.nnodes);
     let part = part(&args.hosts, ranks, of_instance)?;
     if part.is_none() && instances == 1 {
         return Ok(None);

@@ -130,12 +130,14 @@ async fn supervise(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let (mut user1, mut user2) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+    let mut user1 = signal(SignalKind::user_defined1())?;
+    let mut user2 = signal(SignalKind::user_defined2())?;
     let (sender, mut events) = unbounded_channel();
     let mut agents = start(args, hosts, &sender)?;
     drop(sender);
     let mut output = Output { folder: args.output.clone(), files: BTreeMap::new() };
-    let (mut failed, mut stop_signals) = (None, 0);
+    let mut failed = None;
+    let mut stop_signals = 0;
     let mut kill_at = None;
     while agents.iter().any(|agent| !agent.ended) {
         let grace_expired = async {
@@ -205,7 +207,8 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
     let options = names.filter(|name| args.hostfile.is_some() && sets_option(name));
     let exports = options.chain(args.export.iter().cloned()).map(|it| export(&it)).collect::<Result<_, _>>()?;
     let task = serde_json::to_string(&Task { command: args.command.clone(), exports })?;
-    let (mut agents, mut first) = (Vec::new(), 0);
+    let mut agents = Vec::new();
+    let mut first = 0;
     for (at, host) in hosts.iter().enumerate() {
         let mut words = vec![program.clone(), "launch-host".into()];
         let master = (hosts.len() > 1).then(|| hosts[0].name.clone());
@@ -252,7 +255,8 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
 
 /// Calls `take` with each output line of `child`, and with true for stderr. Returns the exit code.
 fn watch(mut child: Child, take: impl Fn(bool, Vec<u8>) + Sync) -> u8 {
-    let (out, err) = (child.stdout.take(), child.stderr.take());
+    let out = child.stdout.take();
+    let err = child.stderr.take();
     std::thread::scope(|scope| {
         scope.spawn(|| lines(out, |line| take(false, line)));
         lines(err, |line| take(true, line));

@@ -121,7 +121,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Command::Inspect { path, edition, json, plan } => {
             let model = model_arg::preview(&path, &edition)?;
             distkv_command::args::speculation::warn_of_missing_head(&model);
-            let (mut report, plan) = (inspect(&model), plan.plan(&model)?);
+            let mut report = inspect(&model);
+            let plan = plan.plan(&model)?;
             if model.encoder.is_none() {
                 let on_gpu = memory_plan::weight_bytes(&Share::whole(&model.config), &*model.expected_weights()?, 0);
                 report["gpu_weight_bytes"] = json!(on_gpu);
@@ -235,7 +236,8 @@ pub fn inspect(model: &ModelFiles) -> Value {
     let types: serde_json::Map<String, Value> =
         types.into_iter().map(|(name, (tensors, bytes))| (name, json!({"tensors": tensors, "bytes": bytes}))).collect();
     let windows = config.windows.iter().take(config.model_layers()).flatten().count();
-    let (groups, token_bytes) = (config.layer_groups(), config.kv_shape(1, KvDtype::Bf16).token_bytes());
+    let groups = config.layer_groups();
+    let token_bytes = config.kv_shape(1, KvDtype::Bf16).token_bytes();
     let lacks_rope =
         |mixer: &Mixer| matches!(mixer, Mixer::Recurrent(_) | Mixer::Attention(AttentionKind { rope: false, .. }));
     let rope = match &model.scaling {
@@ -368,7 +370,8 @@ fn print_report(report: &Value) {
     }
     line("options", options.join(", "));
     line("context", format!("{} tokens", report["max_positions"]));
-    let (within, beyond) = (number("kv_bytes_per_token"), number("kv_bytes_per_token_beyond_window"));
+    let within = number("kv_bytes_per_token");
+    let beyond = number("kv_bytes_per_token_beyond_window");
     let beyond = if beyond < within { format!(", {} beyond the window", bytes(beyond)) } else { String::new() };
     line("KV", format!("{} per token in bf16{beyond}", bytes(within)));
     let tokens = match report["tokenizer"].as_u64() {

@@ -150,7 +150,8 @@ struct Inputs {
 
 fn read(args: &Args) -> anyhow::Result<Inputs> {
     ensure!(args.models.len() <= MAX_MODELS, "a plan has at most {MAX_MODELS} models");
-    let (mut named, mut files) = (Vec::<Named>::new(), Vec::new());
+    let mut named = Vec::<Named>::new();
+    let mut files = Vec::new();
     for word in &args.models {
         let (name, path) = word.split_once('=').filter(|_| !PathBuf::from(word).exists()).unzip();
         let path = PathBuf::from(path.unwrap_or(word));
@@ -191,7 +192,8 @@ fn read(args: &Args) -> anyhow::Result<Inputs> {
         };
         named.iter().zip(&files).zip(loads).map(load).collect::<anyhow::Result<Vec<_>>>()
     };
-    let (loads, other_trace) = (read_loads(&args.load)?, args.compare.clone().flatten());
+    let loads = read_loads(&args.load)?;
+    let other_trace = args.compare.clone().flatten();
     let unseen = other_trace.map(|trace| read_loads(&args.load.with_trace(trace)).context("--compare")).transpose()?;
     let mut models = Vec::new();
     for (((named, files), load), measured) in named.iter().zip(&files).zip(loads).zip(measured) {

@@ -66,7 +66,9 @@ fn others(text: &mut String, prefix: &str, parent: &Command, serve: &Command) {
 #[test]
 fn the_page_of_options_is_current() {
     let program = super::command();
-    let (serve, mut text, mut headings) = (program.find_subcommand("serve").unwrap(), String::new(), vec![None]);
+    let serve = program.find_subcommand("serve").unwrap();
+    let mut text = String::new();
+    let mut headings = vec![None];
     let options = Vec::from_iter(shown(serve).chain(shown(&program)));
     for heading in options.iter().map(|option| option.get_help_heading()) {
         headings.extend(Some(heading).filter(|heading| !headings.contains(heading)));

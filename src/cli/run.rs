@@ -102,7 +102,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(PrivateCluster, Node)> {
     files.check_generates()?;
     files.chat()?;
-    let (temperature, top_p) = (args.temperature.unwrap_or(0.0), args.top_p.unwrap_or(1.0));
+    let temperature = args.temperature.unwrap_or(0.0);
+    let top_p = args.top_p.unwrap_or(1.0);
     SamplingParams { temperature, top_p, ..Default::default() }.validate()?;
     let max_len = args.engine.max_model_len(&files.config);
     // On a GPU the KV cache takes all free memory. On the CPU it holds one full context, up to 1/4 of free memory.
@@ -117,12 +118,14 @@ fn load(args: &Args, files: &ModelFiles) -> anyhow::Result<(PrivateCluster, Node
 fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Option<&str>) -> anyhow::Result<()> {
     let terminal = std::io::stdin().is_terminal();
     let prompt = if terminal { "> " } else { "" };
-    let (stop, responding) = (Arc::new(Notify::new()), Arc::new(AtomicBool::new(false)));
+    let stop = Arc::new(Notify::new());
+    let responding = Arc::new(AtomicBool::new(false));
     let mut interrupts = {
         let _context = runtime.enter();
         signal(SignalKind::interrupt()).context("cannot install the Ctrl-C handler")?
     };
-    let (stopped, busy) = (stop.clone(), responding.clone());
+    let stopped = stop.clone();
+    let busy = responding.clone();
     runtime.spawn(async move {
         while interrupts.recv().await.is_some() {
             match busy.load(Ordering::Acquire) {
@@ -163,7 +166,8 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
             tokio::pin!(stop);
             stop.as_mut().enable();
             responding.store(true, Ordering::Release);
-            let (mut response, mut truncated) = (model.respond(&messages)?, false);
+            let mut response = model.respond(&messages)?;
+            let mut truncated = false;
             loop {
                 let piece = tokio::select! {
                     piece = response.recv() => piece.transpose()?,

@@ -23,9 +23,11 @@ pub struct Hidden {
 /// Hides keys, and the variables of `launch -x NAME=VALUE`. `words` do not include the program's name.
 pub fn hide(mut words: Vec<OsString>) -> Hidden {
     let is_launch = words.iter().any(|word| word == "launch");
-    let (mut variables, mut previous) = (Vec::new(), OsString::new());
+    let mut variables = Vec::new();
+    let mut previous = OsString::new();
     for (at, word) in words.iter_mut().enumerate() {
-        let (text, name) = (word.to_string_lossy(), format!("{VARIABLE}{at}"));
+        let text = word.to_string_lossy();
+        let name = format!("{VARIABLE}{at}");
         let attached = text.split_once('=').map(|(option, _)| option);
         let has_key = attached.into_iter().chain(previous.to_str()).any(is_secret_option);
         let is_export = is_launch && text.contains('=') && (previous == "-x" || text.starts_with("-x"));
@@ -58,7 +60,8 @@ fn variable_in(word: &OsStr) -> Option<&str> {
 /// starts with its own arguments then have none either.
 pub fn hide_own() -> std::io::Result<()> {
     let mut given = std::env::args_os();
-    let (name, Hidden { words, variables }) = (given.next().unwrap_or_default(), hide(given.collect()));
+    let name = given.next().unwrap_or_default();
+    let Hidden { words, variables } = hide(given.collect());
     if variables.is_empty() {
         return Ok(());
     }

@@ -304,7 +304,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let config = config(&args, &cost, args.seed, trace.as_deref())?;
         let ceiling = Ceiling::of(&config);
         let speed = ceiling.speed() * if trace.is_some() { args.speed } else { 1.0 };
-        let (rate, cached) = (ceiling.requests_s(), ceiling.cached_share());
+        let rate = ceiling.requests_s();
+        let cached = ceiling.cached_share();
         match args.json {
             true => outln!("{:#}", json!({ "cost": cost, "ceiling_s": rate, "speed": speed, "cached": cached })),
             false => outln!("ceiling: {rate:.3} requests/s, speed {speed:.3}, {:.1}% cached", 100.0 * cached),
@@ -433,7 +434,8 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         step_time: defaults.step_time.overridden(limit, args.chunk.is_some()),
         ..defaults.sized(args.chunk.unwrap_or(defaults.chunk_rows), args.sequences.unwrap_or(defaults.max_sequences))
     };
-    let (host_blocks, disk_blocks) = (args.host_kv_tokens / cost.block_tokens, args.disk_kv_tokens / cost.block_tokens);
+    let host_blocks = args.host_kv_tokens / cost.block_tokens;
+    let disk_blocks = args.disk_kv_tokens / cost.block_tokens;
     let setup = Setup {
         cost: cost.clone(),
         lend: args.lend,
@@ -486,7 +488,8 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
         Ok(report.finished == 1)
     };
     let find = |instances: usize| -> anyhow::Result<u32> {
-        let (mut good, mut bad) = (32, alone.saturating_add(args.host_kv_tokens).saturating_mul(instances as u32) + 1);
+        let mut good = 32;
+        let mut bad = alone.saturating_add(args.host_kv_tokens).saturating_mul(instances as u32) + 1;
         // Each probe is a full simulation, and slow for long contexts, so search downward from the memory capacity.
         let fine = block.max(alone / 512);
         let mut below = 2 * fine;
@@ -505,7 +508,8 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
         }
         Ok(good)
     };
-    let (one, all) = (find(1)?, find(args.instances)?);
+    let one = find(1)?;
+    let all = find(args.instances)?;
     let ratio = f64::from(all) / f64::from(one);
     if args.json {
         outln!("{:#}", json!({ "instances": args.instances, "alone": one, "pooled": all, "ratio": ratio }));

@@ -68,7 +68,8 @@ fn collect(mut stream: EngineStream) -> Completion {
 /// Runs all adapters and the base model at once.
 fn assert_all_match(cluster: &Cluster, model: &GoldenModel) {
     // The engine waits for this lock, so all requests arrive before the first has ended.
-    let (paused, expected) = (cluster.logits.lock().unwrap(), expected(&model.name));
+    let paused = cluster.logits.lock().unwrap();
+    let expected = expected(&model.name);
     let streams: Vec<_> =
         expected.iter().map(|(name, it)| submit(cluster, name, &model.prompt, it.greedy.len())).collect();
     drop(paused);
@@ -144,7 +145,8 @@ fn each_adapter_hits_its_own_blocks_in_every_tier() {
                 cluster.assert_all_returned();
                 tier.demote(&cluster);
                 let hits = || tier.hits(&cluster.node.stats().counters.cache);
-                let (before, history) = (hits(), [&model.prompt, &expected.greedy[..8]].concat());
+                let before = hits();
+                let history = [&model.prompt, &expected.greedy[..8]].concat();
                 let rest = Completion { greedy: expected.greedy[8..].into(), logprobs: expected.logprobs[8..].into() };
                 collect(submit(&cluster, &name, &history, 8)).assert_matches(&rest, &what);
                 cluster.assert_all_returned();
@@ -157,7 +159,8 @@ fn each_adapter_hits_its_own_blocks_in_every_tier() {
 
 #[test]
 fn helpers_compute_a_shared_prompt_with_its_adapter() {
-    let (dir, prompt) = (tempfile::tempdir().unwrap(), prompt(1, 3000));
+    let dir = tempfile::tempdir().unwrap();
+    let prompt = prompt(1, 3000);
     let mut files = golden(LLAMA).open(dir.path(), DType::F32);
     files.config.max_positions = 4096;
     let team = Setup { share_prompts: SharePrompts::From(1000), device_lends: true, ..setup(&[4096; 3]) };

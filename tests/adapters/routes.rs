@@ -96,7 +96,8 @@ fn speculation_matches_peft() {
 
 #[test]
 fn a_load_reaches_every_instance_and_those_that_join_later() {
-    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let case = Case::new(LLAMA);
+    let dir = tempfile::tempdir().unwrap();
     let first = case.node(None, &["--lora-modules", &format!("fixed={}", path(LLAMA, "a.gguf").display())]);
     // Like another kind of device, this option gives an instance another fingerprint.
     let second = case.node(Some(&first), &["-tp", "2", "--batch-invariant"]);
@@ -139,7 +140,8 @@ fn a_load_or_an_unload_may_be_sent_to_every_node() {
 
 #[test]
 fn a_node_that_joins_with_an_older_adapter_does_not_bring_it_back() {
-    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let case = Case::new(LLAMA);
+    let dir = tempfile::tempdir().unwrap();
     let first = case.node(None, &["--lora-modules", &format!("policy={}", path(LLAMA, "a").display())]);
     load(&first, "policy", &path(LLAMA, "b"));
     copy("a", dir.path());
@@ -150,7 +152,8 @@ fn a_node_that_joins_with_an_older_adapter_does_not_bring_it_back() {
 
 #[test]
 fn a_node_that_joins_replaces_an_adapter_whose_files_have_changed() {
-    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let case = Case::new(LLAMA);
+    let dir = tempfile::tempdir().unwrap();
     let module = ["--lora-modules", &format!("policy={}", dir.path().display())];
     copy("a", dir.path());
     let first = case.node(None, &module);
@@ -168,8 +171,8 @@ fn a_node_that_wakes_takes_its_own_copy_of_an_adapter_that_no_peer_can_send() {
     // This instance knows of the adapter, whose rank is too high for it.
     let args = ["--model", case.1.path().to_str().unwrap(), "--enable-lora", "--max-lora-rank", "4"];
     let args = [&args[..], &["--kv-tokens", "2048", "--math", "exact", "--kv-dtype", "f32"]].concat();
-    let (command, has_failed) =
-        (Command::new(env!("CARGO_BIN_EXE_distkv")), |line: &str| line.contains("not ready until"));
+    let command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let has_failed = |line: &str| line.contains("not ready until");
     let _second = Node::serve_until(command, &case.2, Some(&first), &args, has_failed);
     for route in ["/sleep", "/wake_up"].repeat(3) {
         let (status, body) = first.post_to(route, &json!({}));
@@ -181,8 +184,10 @@ fn a_node_that_wakes_takes_its_own_copy_of_an_adapter_that_no_peer_can_send() {
 
 #[test]
 fn the_disk_cache_follows_the_content_and_not_the_name() {
-    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
-    let (adapter_dir, disk) = (dir.path().join("adapter"), dir.path().join("kv"));
+    let case = Case::new(LLAMA);
+    let dir = tempfile::tempdir().unwrap();
+    let adapter_dir = dir.path().join("adapter");
+    let disk = dir.path().join("kv");
     for (name, adapter, is_hit) in
         [("policy", "a", false), ("policy", "b", false), ("other", "a", true), ("policy", "b", true)]
     {
@@ -215,7 +220,8 @@ fn a_request_keeps_the_adapter_that_it_began_with() {
 
 #[test]
 fn a_failed_load_has_a_clear_error_and_changes_nothing() {
-    let (case, truncated) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let case = Case::new(LLAMA);
+    let truncated = tempfile::tempdir().unwrap();
     let first = case.node(None, &["--served-model-name", "llama"]);
     let second = case.node(Some(&first), &["--max-lora-rank", "4"]);
     load(&first, "policy", &path(LLAMA, "a"));
@@ -251,7 +257,8 @@ fn a_failed_load_has_a_clear_error_and_changes_nothing() {
 
 #[test]
 fn the_routes_need_their_option_and_the_api_key() {
-    let (case, body) = (Case::new(LLAMA), json!({"lora_name": "a", "lora_path": path(LLAMA, "a")}));
+    let case = Case::new(LLAMA);
+    let body = json!({"lora_name": "a", "lora_path": path(LLAMA, "a")});
     let plain = Node::start(case.1.path(), &name(), 256, None, &[]);
     assert_error(plain.post_to(LOAD, &body), 404, "--enable-lora");
     assert_error(case.node(None, &[]).post_to("/pause", &body), 404, "--enable-training-api");
@@ -276,8 +283,10 @@ fn the_routes_need_their_option_and_the_api_key() {
 
 #[test]
 fn paths_can_be_confined_to_a_directory() {
-    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
-    let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
+    let case = Case::new(LLAMA);
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("root");
+    let outside = dir.path().join("outside");
     [&outside, &root.join("inside"), &root.join("linked-file")].iter().for_each(|to| copy("a", to));
     let weights = root.join("linked-file").join(PEFT_FILES[1]);
     std::fs::remove_file(&weights).unwrap();

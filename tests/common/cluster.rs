@@ -148,8 +148,10 @@ impl Setup {
         files: &ModelFiles,
         engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Instance, StartError>,
     ) -> Result<Cluster, StartError> {
-        let (logits, has_logits) = (Logits::default(), Arc::new(AtomicBool::new(false)));
-        let (seen, reached) = (logits.clone(), has_logits.clone());
+        let logits = Logits::default();
+        let has_logits = Arc::new(AtomicBool::new(false));
+        let seen = logits.clone();
+        let reached = has_logits.clone();
         let config = self.node_config();
         let shape = files.config.kv_shape(16, self.kv_dtype);
         let bytes = |tokens: usize| shape.blocks_for(tokens) * shape.block_bytes();

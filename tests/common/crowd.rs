@@ -25,7 +25,8 @@ impl Crowd {
     /// Submits request `number`; even numbers are greedy. `generated` holds earlier output tokens, which are appended
     /// to the prompt.
     fn submit(&self, cluster: &Cluster, number: usize, generated: &[u32]) -> EngineStream {
-        let (temperature, seed) = ((number % 2) as f32, Some(number as u64));
+        let temperature = (number % 2) as f32;
+        let seed = Some(number as u64);
         let sampling = SamplingParams { temperature, seed, logprobs: Some(5), ..SamplingParams::default() };
         let prompt = [&prompt(number as u64, self.longest.div_ceil(number + 1)), generated].concat();
         let max_tokens = self.answer - generated.len();

@@ -45,7 +45,8 @@ pub struct Stepper {
 
 impl Stepper {
     pub fn start(setup: &Setup, files: &ModelFiles) -> (Cluster, Self) {
-        let ((pause, paused), (results, result)) = (channel(), channel());
+        let (pause, paused) = channel();
+        let (results, result) = channel();
         let hook = move || pause.send(()).ok().and_then(|()| result.recv().ok()).unwrap_or(Ok(()));
         (start(setup, files, hook), Self { paused, results })
     }

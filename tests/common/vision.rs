@@ -128,7 +128,8 @@ impl VisionModel {
     /// A request whose prefix is in `tier`. The prefix comes from a prompt that ends with the second image, so it
     /// usually ends within that.
     pub fn run_after_hit(&self, trial: &Trial, tier: Tier) -> f32 {
-        let (request, dir) = (self.request(trial), tempfile::tempdir().unwrap());
+        let request = self.request(trial);
+        let dir = tempfile::tempdir().unwrap();
         // A planned move into the small pool could evict a hybrid model's checkpoint.
         let setup = Setup { tokens: vec![1024], move_blocks: 0, ..trial.setup.clone() };
         let setup = tier.add_to(setup, dir.path());
@@ -168,7 +169,8 @@ impl VisionModel {
 
     /// Starts `setup` with a pool that is too small for the prompt, but holds a bidirectional image.
     fn start_small(&self, mut setup: Setup) -> Cluster {
-        let (mut files, vision) = (load::open(self.dir.path()).unwrap(), self.files.vision.as_ref().unwrap());
+        let mut files = load::open(self.dir.path()).unwrap();
+        let vision = self.files.vision.as_ref().unwrap();
         // A pool with room for an image in each window would hold the whole prompt once the windows have moved on.
         files.config.extras.keeps_all_kv = vision.is_bidirectional();
         if files.config.index_shape().is_some() {

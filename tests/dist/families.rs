@@ -52,7 +52,8 @@ fn models() -> Vec<GoldenModel> {
 
 /// Checks the logits of the golden's last position, which follows its last greedy token.
 fn assert_last_logits_match(model: &GoldenModel, cluster: &Cluster) {
-    let (last, logits) = (model.positions.len() - 1, cluster.logits.lock().unwrap());
+    let last = model.positions.len() - 1;
+    let logits = cluster.logits.lock().unwrap();
     let (_, row) = logits.iter().rfind(|(position, _)| *position == model.positions[last]).unwrap();
     let difference = model.difference(last, row);
     assert!(difference <= 1e-3, "{}: logits differ by {difference}", model.name);
@@ -75,7 +76,8 @@ fn continue_from(tier: Tier) {
         cluster.assert_all_returned();
         tier.demote(&cluster);
 
-        let (history, rest) = ([&model.prompt, &model.greedy[..FIRST]].concat(), &model.greedy[FIRST..]);
+        let history = [&model.prompt, &model.greedy[..FIRST]].concat();
+        let rest = &model.greedy[FIRST..];
         let found = tokens(cluster.submit(history, rest.len() + 1, false));
         assert_eq!(found[..rest.len()], *rest, "{}", model.name);
         assert_last_logits_match(&model, &cluster);
@@ -141,7 +143,8 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
 
 #[test]
 fn preempted_requests_of_a_hybrid_model_continue_unchanged() {
-    let (model, dir) = (GoldenModel::named("qwen3.5"), tempfile::tempdir().unwrap());
+    let model = GoldenModel::named("qwen3.5");
+    let dir = tempfile::tempdir().unwrap();
     let files = model.open(dir.path(), DType::F32);
     let run = |pool: usize| {
         let setup = Setup { batch_invariant: true, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };
@@ -156,7 +159,8 @@ fn preempted_requests_of_a_hybrid_model_continue_unchanged() {
         cluster.stop();
         (outputs, preemptions)
     };
-    let ((expected, none), (found, some)) = (run(16384), run(768));
+    let (expected, none) = run(16384);
+    let (found, some) = run(768);
     assert_eq!(found, expected);
     assert!(none == 0 && some > 0, "{none} and {some} preemptions");
 }

@@ -46,8 +46,9 @@ fn llama_matches_one_node(fabric: FabricChoice) {
 /// have begun to attend.
 fn generate_with_all_helpers(team: &Cluster) -> Vec<u32> {
     let attends = |node: &Instance| node.creditor_stats().rows.load(Ordering::Relaxed) > 0;
-    let (mut stream, mut found, mut wanted) =
-        (team.submit(prompt(1, PROMPT), CONTEXT - PROMPT, false), Vec::new(), None);
+    let mut stream = team.submit(prompt(1, PROMPT), CONTEXT - PROMPT, false);
+    let mut found = Vec::new();
+    let mut wanted = None;
     while wanted != Some(found.len()) {
         match stream.blocking_next() {
             Some(EngineOutput::Started { .. }) => {}
@@ -62,7 +63,8 @@ fn generate_with_all_helpers(team: &Cluster) -> Vec<u32> {
 }
 
 fn same_as_one_node(files: &ModelFiles, fabric: FabricChoice, dtype: KvDtype, tolerance: f32) {
-    let (one, team) = (alone(fabric, dtype).start(files), with_two_helpers(fabric, dtype).start(files));
+    let one = alone(fabric, dtype).start(files);
+    let team = with_two_helpers(fabric, dtype).start(files);
     team.await_all_ledgers();
     let found = generate_with_all_helpers(&team);
     team.assert_all_returned();
@@ -117,8 +119,10 @@ fn golden(name: &str, dir: &Path) -> ModelFiles {
 
 /// Compares the logits of `request` with those of one node, and returns the team.
 fn helpers_change_nothing(files: &ModelFiles, request: &EngineRequest) -> Cluster {
-    let (fabric, dtype) = (FabricChoice::Shm, KvDtype::F32);
-    let (one, team) = (alone(fabric, dtype).start(files), with_two_helpers(fabric, dtype).start(files));
+    let fabric = FabricChoice::Shm;
+    let dtype = KvDtype::F32;
+    let one = alone(fabric, dtype).start(files);
+    let team = with_two_helpers(fabric, dtype).start(files);
     team.await_all_ledgers();
     assert_eq!(tokens(submit(&team.node, request.clone())), tokens(submit(&one.node, request.clone())));
     team.assert_all_returned();
@@ -163,7 +167,8 @@ fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
 fn helpers_compute_the_logprobs_of_their_chunks() {
     for name in ["qwen3", "qwen3.5", "gemma3"] {
         let dir = tempfile::tempdir().unwrap();
-        let (files, mut request) = (golden(name, dir.path()), greedy(prompt(1, PROMPT), 1));
+        let files = golden(name, dir.path());
+        let mut request = greedy(prompt(1, PROMPT), 1);
         (request.prompt_logprobs, request.sampling.logprobs) = (true, Some(2));
         let [(expected, _), (found, helped)] = [alone, with_two_helpers].map(|setup| {
             let cluster = setup(FabricChoice::Shm, KvDtype::F32).start(&files);
@@ -205,7 +210,9 @@ fn idle_engines_compute_the_text_around_images() {
 /// Calls `interrupt` at the end of the first round, when each helper has computed one chunk.
 fn survives(interrupt: impl FnOnce(&mut Cluster)) {
     let dir = tempfile::tempdir().unwrap();
-    let (files, fabric, dtype) = (model(dir.path(), json!({})), FabricChoice::Shm, KvDtype::F32);
+    let files = model(dir.path(), json!({}));
+    let fabric = FabricChoice::Shm;
+    let dtype = KvDtype::F32;
     let one = alone(fabric, dtype).start(&files);
     let expected = tokens(one.submit(prompt(1, PROMPT), OUTPUT, false));
     let (mut team, stepper) = Stepper::start(&with_two_helpers(fabric, dtype), &files);

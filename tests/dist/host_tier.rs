@@ -36,7 +36,8 @@ fn cached_blocks_are_advertised_until_any_node_clears_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
     let cluster = Setup { host_tier: 256, ..Setup::new(FabricChoice::Tcp, KvDtype::F32, &[256, 256]) }.start(&files);
-    let (node, lender) = (&cluster.node, &cluster.lenders[0]);
+    let node = &cluster.node;
+    let lender = &cluster.lenders[0];
     until("the lender to adopt the engine's KV shape", || lender.lent_pool().is_some());
     let pools = [node.host_pool().unwrap().clone(), lender.lent_pool().unwrap()];
     let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 1);
@@ -58,7 +59,8 @@ fn cached_blocks_are_advertised_until_any_node_clears_the_cluster() {
         assert!(pools.iter().all(|pool| pool.cache().get(&name.hash).is_none()));
         until("the hints to be withdrawn", || holders().is_empty());
     }
-    let (clearer, instance) = (node.node().clone(), node.id());
+    let clearer = node.node().clone();
+    let instance = node.id();
     cluster.stop();
     assert!(
         clearer.clear_cache(Duration::from_secs(60)).pending.contains(&instance),

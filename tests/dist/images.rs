@@ -72,10 +72,12 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
 fn stacked_and_transposed_experts_match_transformers() {
     let mut model = VisionModel::write("qwen3-vl-moe");
     let bytes = std::fs::read(model.dir.path().join("model.safetensors")).unwrap();
-    let (stored, mut stacked) = (SafeTensors::deserialize(&bytes).unwrap(), Vec::new());
+    let stored = SafeTensors::deserialize(&bytes).unwrap();
+    let mut stacked = Vec::new();
     for layer in stored.names().iter().filter_map(|name| name.strip_suffix(".0.down_proj.weight")) {
         for (name, parts) in [("gate_up_proj", &["gate_proj", "up_proj"][..]), ("down_proj", &["down_proj"])] {
-            let (mut shape, mut data) = (vec![0; 3], Vec::new());
+            let mut shape = vec![0; 3];
+            let mut data = Vec::new();
             let matrix = |expert: usize, part: &&str| stored.tensor(&format!("{layer}.{expert}.{part}.weight")).ok();
             while let Some(matrices) = parts.iter().map(|part| matrix(shape[0], part)).collect::<Option<Vec<_>>>() {
                 let inputs = matrices[0].shape()[1];
@@ -105,7 +107,8 @@ fn a_tower_in_the_format_of_mistral_large_4_matches_transformers() {
         multi_modal_projector.linear_1=vision_language_adapter.w_in multi_modal_projector.linear_2=vision_language_adapter.w_out \
         multi_modal_projector.= q_proj=wq k_proj=wk v_proj=wv o_proj=wo gate_proj=w1 down_proj=w2 up_proj=w3";
     let mut model = VisionModel::write("mistral3");
-    let (dir, head_dim) = (tempfile::tempdir().unwrap(), model.files.vision.as_ref().unwrap().config.heads.head_dim);
+    let dir = tempfile::tempdir().unwrap();
+    let head_dim = model.files.vision.as_ref().unwrap().config.heads.head_dim;
     for file in std::fs::read_dir(model.dir.path()).unwrap().map(Result::unwrap) {
         std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
     }

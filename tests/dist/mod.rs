@@ -23,7 +23,8 @@ use crate::common::cluster::{Cluster, Logits, Setup, model, outcome, prompt, tok
 
 /// Largest difference between the logits of two runs, relative to the range (max - min) of the row in `a`.
 fn difference(a: &Logits, b: &Logits) -> f32 {
-    let (a, b) = (a.lock().unwrap(), b.lock().unwrap());
+    let a = a.lock().unwrap();
+    let b = b.lock().unwrap();
     let mut b: Vec<_> = b.iter().collect();
     let mut a: Vec<_> = a.iter().collect();
     a.sort_by_key(|(p, _)| *p);

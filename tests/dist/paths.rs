@@ -63,7 +63,8 @@ impl Lender {
         self.transport.poll(on_event).unwrap();
         for peer in new {
             self.lanes += 1;
-            let (query_key, pool_key) = (self.key.clone().into(), self.key.clone().into());
+            let query_key = self.key.clone().into();
+            let pool_key = self.key.clone().into();
             let accept = LaneMessage::Accept(Accept { query_key, pool_key, blocks: 4, ..Accept::default() }).encode();
             self.transport.send(peer, &accept).unwrap();
         }
@@ -133,7 +134,8 @@ fn opens_over_tcp(debtor: &mut Debtor, lender: &mut Lender, first: &Address) {
 
 #[test]
 fn a_lease_renewal_takes_effect_during_a_step() {
-    let (leases, mut lender) = (Leases::default(), Lender::new(Kind::Tcp));
+    let leases = Leases::default();
+    let mut lender = Lender::new(Kind::Tcp);
     let mut debtor = debtor_with_leases(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
     debtor.open(CREDITOR, &[lender.transport.address()], false, true);
     until("the lane to open", || {
@@ -157,7 +159,8 @@ fn a_lease_renewal_takes_effect_during_a_step() {
 /// The exchange deadline is long, so only the control plane's failure notice can end the wait.
 #[test]
 fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
-    let (leases, mut lender) = (Leases::default(), Lender::new(Kind::Tcp));
+    let leases = Leases::default();
+    let mut lender = Lender::new(Kind::Tcp);
     let mut debtor = debtor_with_leases(&[Kind::Tcp], Duration::from_secs(60), leases.clone());
     debtor.open(CREDITOR, &[lender.transport.address()], false, true);
     until("the lane to open", || {

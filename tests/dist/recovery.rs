@@ -211,7 +211,8 @@ fn a_prefix_that_is_pinned_at_a_creditor_gets_a_replica() {
     cluster.await_all_ledgers();
     tokens(cluster.submit(prompt(1, 2_000), 1, false));
     cluster.assert_all_returned();
-    let (mut stream, mut found) = (cluster.submit(prompt(1, 2_000), 6_000, false), Vec::new());
+    let mut stream = cluster.submit(prompt(1, 2_000), 6_000, false);
+    let mut found = Vec::new();
     let is_replicated = |stats: EngineStats| stats.counters.cache.pinned.tokens > 0 && stats.blocks.unreplicated == 0;
     while !is_replicated(cluster.node.stats()) {
         found.push(next(&mut stream).expect("the pins get replicas before the request ends"));

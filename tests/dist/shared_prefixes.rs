@@ -20,23 +20,26 @@ fn nested_prefixes_give_the_partials_of_separate_sequences() {
     let pool = Arc::new(KvPool::new(shape, 100).unwrap());
     pool.write(0, bytemuck::cast_slice(&noise(100 * shape.block_bytes() / 4, 0))).unwrap();
     // All share 20 blocks, and the even ones 20 more. Some have nothing else, and some verify a proposal.
-    let (mut seqs, mut runs, mut row) = (Vec::new(), Vec::new(), 0);
+    let mut seqs = Vec::new();
+    let mut runs = Vec::new();
+    let mut row = 0;
     for seq in 0..24 {
         let blocks = (0..if seq % 2 == 0 { 40 } else { 20 }).chain((seq % 3 > 0).then_some(50 + seq));
-        let (run, rows) = (runs.len() as u32, 1 + seq % 4 / 3);
+        let run = runs.len() as u32;
+        let rows = 1 + seq % 4 / 3;
         runs.extend(blocks.zip(0..).map(|(block, index)| KvRun { block, position: 16 * index, tokens: 16 }));
         seqs.push(AttnSeq { row, rows, position: 700 + seq, run, runs: runs.len() as u32 - run });
         row += rows;
     }
-    let (queries, width) = (noise(row as usize * HEADS.q_width(), 5), HEADS.q_width());
+    let queries = noise(row as usize * HEADS.q_width(), 5);
+    let width = HEADS.q_width();
     let mut holder = CpuHolder::new(CpuOptions { threads: 2, pin: false, ..CpuOptions::default() }).unwrap();
     let mut attend = |window, seqs: &[AttnSeq], queries: &[f32]| {
         let mut o = vec![0.0f32; queries.len() / width * (width + HEADS.heads)];
-        let (dtype, partials) = (QueryDtype::F32, bytemuck::cast_slice_mut(&mut o));
-        let (layer, body) = (
-            LayerAttention { heads: HEADS, window, kv: 0 },
-            SlotBody { dtype, queries: bytemuck::cast_slice(queries), partials },
-        );
+        let dtype = QueryDtype::F32;
+        let partials = bytemuck::cast_slice_mut(&mut o);
+        let layer = LayerAttention { heads: HEADS, window, kv: 0 };
+        let body = SlotBody { dtype, queries: bytemuck::cast_slice(queries), partials };
         holder.micro_attention(&layer, &pool, &HeldStep { id: 1, seqs, runs: &runs }, body).unwrap();
         let lse = o.split_off(queries.len());
         [o, lse]

@@ -36,7 +36,8 @@ fn plain_partials(settings: &Settings) -> Result<Vec<Vec<u8>>, String> {
 
 /// No kernel is launched between a query and its partial, which has the same bits as without the feature.
 pub fn launches(settings: &Settings) -> Result<String, String> {
-    let (expected, mut lender) = (plain_partials(settings)?, Lender::new(settings, Features::ALL, PATIENCE)?);
+    let expected = plain_partials(settings)?;
+    let mut lender = Lender::new(settings, Features::ALL, PATIENCE)?;
     let mut debtor = lender.open_lane();
     for step in 0..3 {
         debtor.plan(&mut lender, true);
@@ -124,7 +125,8 @@ pub fn tokens(settings: &Settings) -> Result<String, String> {
             let stats = cluster.lenders[0].creditor_stats().clone();
             drop(full);
             cluster.stop();
-            let (answered, ahead) = (stats.answered.load(Relaxed), stats.launched_ahead.load(Relaxed));
+            let answered = stats.answered.load(Relaxed);
+            let ahead = stats.launched_ahead.load(Relaxed);
             println!("    {fabric:?}: {ahead} of {answered} queries were launched ahead");
             assert!(answered > 0 && (ahead > 0) == is_on);
             reference.compare(&completion).map(|()| completion.tokens)

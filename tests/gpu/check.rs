@@ -211,7 +211,9 @@ fn main() {
             }
         }
     }
-    let (mut passed, mut failed, mut skipped) = (0, 0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
+    let mut skipped = 0;
     for (name, check) in CHECKS.iter().filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| w == name)) {
         let started = Instant::now();
         let outcome = cases::with_progress(name, || check(&settings));

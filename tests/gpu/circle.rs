@@ -109,7 +109,8 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     let cluster = setup.start(&checkpoint.files);
     let engines: Vec<&Instance> = std::iter::once(&cluster.node).chain(&cluster.lenders).collect();
     // The first request may finish before the last one borrows; the round is then repeated.
-    let (mut borrowed, mut seeds) = (None, 1..);
+    let mut borrowed = None;
+    let mut seeds = 1..;
     let output_tokens = OUTPUT_TOKENS[usize::from(settings.is_short())];
     until("a cycle of loans", || {
         borrowed = round(&engines, &mut seeds, output_tokens, &mut reference).transpose();

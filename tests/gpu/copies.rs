@@ -30,15 +30,17 @@ fn rate(bytes: usize, mut run: impl FnMut() -> Result<(), String>) -> Result<f64
 /// Times copies of `blocks` rBlocks of Llama-3-8B, by the length of their runs of consecutive blocks.
 fn rates(device: &CudaDevice, blocks: u32) -> Result<String, String> {
     let shape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
-    let (pool, bytes) = (device.pool(shape, blocks as usize).map_err(text)?, shape.block_bytes() * blocks as usize);
+    let pool = device.pool(shape, blocks as usize).map_err(text)?;
+    let bytes = shape.block_bytes() * blocks as usize;
     let source = Memory::new(bytes / 4).map_err(text)?;
     pool.pin(&source).map_err(text)?;
     // SAFETY: the memory is mapped with this length, and nothing writes to it.
     let source = unsafe { std::slice::from_raw_parts(source.as_ptr(), source.len()) };
     let bare = rate(source.len(), || pool.write(0, source).map_err(text))?;
 
-    let (host, mut copier, started) =
-        (host_pool(shape, blocks).map_err(text)?, pool.copier().map_err(text)?, Instant::now());
+    let host = host_pool(shape, blocks).map_err(text)?;
+    let mut copier = pool.copier().map_err(text)?;
+    let started = Instant::now();
     copier.register(&host.memory).map_err(text)?;
     let pinning = bytes as f64 / started.elapsed().as_secs_f64() / 1e9;
     let mut summary = format!("GB/s: pinning {pinning:.1}, one bare pinned copy in {bare:.1}");

@@ -53,7 +53,8 @@ impl Side {
     fn post(&mut self, remote: &RemoteKey) -> Result<(), String> {
         let peer = self.peer.expect("connected");
         for copy in 0..COPIES {
-            let (len, notify) = (LEN as u64, Some(Notify(copy)));
+            let len = LEN as u64;
+            let notify = Some(Notify(copy));
             let write = Write { local: self.region, local_offset: 0, len, remote, remote_offset: 0, notify };
             self.transport.write(peer, write).map_err(|e| e.to_string())?;
         }
@@ -62,7 +63,8 @@ impl Side {
 }
 
 fn connected(context: &Arc<Context>) -> Result<(Side, Side), String> {
-    let (mut a, mut b) = (Side::new(context)?, Side::new(context)?);
+    let mut a = Side::new(context)?;
+    let mut b = Side::new(context)?;
     a.transport.connect(&b.transport.address(), b"").map_err(|e| e.to_string())?;
     until("a connection", || {
         a.poll();
@@ -75,7 +77,8 @@ fn connected(context: &Arc<Context>) -> Result<(Side, Side), String> {
 /// Both sides write at once, and neither blocks the other.
 pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
     let (mut a, mut b) = connected(context)?;
-    let (to_a, to_b) = (a.key(), b.key());
+    let to_a = a.key();
+    let to_b = b.key();
     a.post(&to_b)?;
     b.post(&to_a)?;
     until("the writes of both sides", || {
@@ -91,7 +94,8 @@ pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
 #[allow(unsafe_code)]
 pub fn closing(context: &Arc<Context>) -> Result<String, String> {
     let (mut a, mut b) = connected(context)?;
-    let (to_a, to_b) = (a.key(), b.key());
+    let to_a = a.key();
+    let to_b = b.key();
     a.post(&to_b)?;
     b.post(&to_a)?;
     until("the first writes", || {
@@ -101,7 +105,9 @@ pub fn closing(context: &Arc<Context>) -> Result<String, String> {
     });
     let gate = ExportableMemory::new(context, 4, "a gate").map_err(|e| e.to_string())?;
     let [step, other] = [(); 2].map(|()| Stream::new(context, false).map_err(|e| e.to_string()));
-    let (step, other, address) = (step?, other?, gate.device_address());
+    let step = step?;
+    let other = other?;
+    let address = gate.device_address();
     // SAFETY: `gate` outlives the work on both streams, which are synchronized below.
     let set = |value| unsafe { other.write_word(address, value) }.and_then(|()| other.synchronize());
     // SAFETY: as above.

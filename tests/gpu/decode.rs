@@ -105,7 +105,8 @@ fn dot(x: &[f32], w: &[bf16]) -> f32 {
 
 /// The GPU's QKV and residual stream, per iteration.
 fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Vec<[Vec<f32>; 2]>, String> {
-    let ([hidden, ffn, width, qkv_width], rows) = (layer.widths, layer.rows);
+    let [hidden, ffn, width, qkv_width] = layer.widths;
+    let rows = layer.rows;
     let mut matrix = |values: &[bf16], outs: usize, ins: usize| {
         let bytes: Vec<u8> = values.iter().flat_map(|x| x.to_le_bytes()).collect();
         let raw = RawTensor { dtype: DType::Bf16, rows: outs, cols: ins, bytes: &bytes, stored: None, scales: None };
@@ -172,8 +173,10 @@ fn row_error(x: &[f32], expected: &[f32]) -> f64 {
 pub fn chain(settings: &Settings) -> Result<String, String> {
     const ITERATIONS: usize = 40;
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
-    let (mut unfenced, mut fenced) = (gpu(settings, 0)?, gpu(settings, u64::MAX)?);
-    let (mut count, mut worst) = (0, 0f64);
+    let mut unfenced = gpu(settings, 0)?;
+    let mut fenced = gpu(settings, u64::MAX)?;
+    let mut count = 0;
+    let mut worst = 0f64;
     let shapes = [
         [64, 128, 64, 192],
         [896, 4864, 896, 1152],
@@ -232,7 +235,8 @@ struct Case {
 impl Case {
     fn new(random: &mut ChaCha8Rng) -> Self {
         let head_dim = *[64, 128].choose(random).expect("not empty");
-        let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..9));
+        let kv_heads = random.random_range(1..4);
+        let group = random.random_range(1..9);
         let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
         let shape = AttentionShape {
             heads: kv_heads * group,
@@ -265,7 +269,9 @@ impl Case {
         for row in 0..rows {
             let context = random.random_range(0..max_context);
             let context = if random.random_bool(0.1) { 0 } else { context };
-            let (run, mut position, sparse) = (case.runs.len() as u32, 0, random.random_bool(0.3));
+            let run = case.runs.len() as u32;
+            let mut position = 0;
+            let sparse = random.random_bool(0.3);
             while position <= context {
                 let last = position + block_tokens > context;
                 let tokens = (context + 1 - position).min(block_tokens);
@@ -290,19 +296,23 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(5);
     let mut device = gpu(settings, 0)?;
-    let (mut worst, mut worst_lse, mut count) = (0f64, 0f32, 0);
+    let mut worst = 0f64;
+    let mut worst_lse = 0f32;
+    let mut count = 0;
     // Each pool lives until the next is allocated, so that the device sees a new address.
     let mut last = None;
     for iteration in 0..80 {
         let case = Case::new(&mut random);
-        let (shape, rows) = (case.shape, case.slots.len());
+        let shape = case.shape;
+        let rows = case.slots.len();
         let blocks = 1 + case.slots.iter().map(|s| s.block).max().expect("a row");
         let pool = Arc::new(checked(device.pool(case.kv, blocks as usize))?);
         last = Some(pool.clone()).or(last);
         // Slots without a token hold NaN.
         let elements = case.kv.block_bytes() * blocks as usize / 2;
         let mut before: Vec<u8> = vec![0xff; elements * 2];
-        let (heads, tokens) = (case.kv.kv_heads as usize, case.kv.block_tokens as usize);
+        let heads = case.kv.kv_heads as usize;
+        let tokens = case.kv.block_tokens as usize;
         for run in &case.runs {
             for (half, head) in (0..2).flat_map(|half| (0..heads).map(move |head| (half, head))) {
                 let first = (run.block as usize * 2 + half) * heads + head;
@@ -356,7 +366,8 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             device.rope_append(&shape, 0, norms, KvLayer::full(LAYER), &pool, &mut qkv);
             device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             checked(device.end_step())?;
-            let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);
+            let mut got = vec![0.0; rows * shape.q_width()];
+            let mut got_lse = vec![0.0; rows * shape.heads];
             checked(device.download(&o, rows, &mut got))?;
             checked(device.download(&lse, rows, &mut got_lse))?;
             let mut after = vec![0; before.len()];

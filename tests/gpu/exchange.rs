@@ -26,8 +26,8 @@ const ROUNDS: u64 = 9;
 
 /// Microseconds per layer in the fastest of several steps: send queries, attend to no keys, return and merge partials.
 fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: bool) -> Result<f32, String> {
-    let (failed, text) =
-        (|e: distkv_compute::device::DeviceError| e.to_string(), |e: distkv_fabric::Error| e.to_string());
+    let failed = |e: distkv_compute::device::DeviceError| e.to_string();
+    let text = |e: distkv_fabric::Error| e.to_string();
     let geometry =
         Geometry { heads: SHAPE.heads, head_dim: SHAPE.head_dim, max_rows: rows, dtype: device.query_dtype() };
     let size = InboxSize { layers: LAYERS, geometry, ring: 0 };
@@ -40,19 +40,22 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
     holder.register_memory(start_gate.memory()).map_err(failed)?;
     let begin = start_gate.memory().as_ptr() as u64 + LaneWords::gate_at(0) as u64;
 
-    let (id, outbox) = (InstanceId(1), Arc::new(Mailbox::new(geometry).map_err(text)?));
+    let id = InstanceId(1);
+    let outbox = Arc::new(Mailbox::new(geometry).map_err(text)?);
     let port = LanePort { outbox, inbox: debtor.inbox, words: debtor.words.clone(), gpudirect: None };
     device.open_lane(id, port).map_err(failed)?;
     device.join_lane(id, creditor.peer_view).map_err(failed)?;
     holder.register_memory(creditor.inbox.memory()).map_err(failed)?;
     let layers = [LayerAttention { heads: SHAPE, window: None, kv: 0 }; LAYERS].into();
-    let (inbox, words) = (creditor.inbox.memory().clone(), creditor.words.clone());
+    let inbox = creditor.inbox.memory().clone();
+    let words = creditor.words.clone();
     holder.join(1, DirectEndpoints { layers, geometry, inbox, words, peer_inbox: debtor.peer_view }).map_err(failed)?;
 
     let mut qkv = device.buffer(rows, SHAPE.qkv_width()).map_err(failed)?;
     let mut o = device.buffer(rows, SHAPE.q_width()).map_err(failed)?;
     let mut lse = device.buffer_f32(rows, SHAPE.heads).map_err(failed)?;
-    let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
+    let tokens = vec![0; rows];
+    let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
     let seqs: Vec<_> = (0..rows as u32).map(|row| AttnSeq { row, rows: 1, position: 0, run: 0, runs: 0 }).collect();
     let logit_rows: Vec<_> = (0..rows as u32).collect();
     let step = StepInput {
@@ -68,12 +71,15 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         adapters: &[],
         head: HeadRows::NONE,
     };
-    let (all, stream) = (0..rows as u32, device.stream().clone());
+    let all = 0..rows as u32;
+    let stream = device.stream().clone();
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true, is_eager: false }];
     let [first, last] = [(); 2].map(|()| Event::new(stream.context(), true));
-    let (first, last) = (first.map_err(failed)?, last.map_err(failed)?);
+    let first = first.map_err(failed)?;
+    let last = last.map_err(failed)?;
     let mut steps = || -> Result<f32, String> {
-        let (mut fastest, mut is_replayed) = (f32::INFINITY, false);
+        let mut fastest = f32::INFINITY;
+        let mut is_replayed = false;
         for round in 0..ROUNDS {
             let held = HeldStep { id: round, seqs: &seqs, runs: &[] };
             if is_replayed {

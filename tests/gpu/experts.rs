@@ -126,7 +126,9 @@ impl Case {
     /// The layer's output, added to a residual stream of zeros.
     fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool) -> Result<Vec<f32>, String> {
         let mut random = ChaCha8Rng::seed_from_u64(self.seed);
-        let (hidden, ffn, rows) = (self.hidden, self.ffn, self.rows);
+        let hidden = self.hidden;
+        let ffn = self.ffn;
+        let rows = self.rows;
         let mut matrix = |device: &mut D, rows: usize, cols: usize| {
             let values = noise(&mut random, rows * cols, 2.0 / (cols as f32).sqrt());
             let bytes: Vec<u8> = values.iter().flat_map(|x| bf16::from_f32(*x).to_le_bytes()).collect();
@@ -139,7 +141,8 @@ impl Case {
                 scales: None,
             }]))
         };
-        let (output, router) = (matrix(device, hidden, hidden)?, matrix(device, self.experts, hidden)?);
+        let output = matrix(device, hidden, hidden)?;
+        let router = matrix(device, self.experts, hidden)?;
         let mut pairs = Vec::new();
         for _ in 0..self.experts {
             if self.quantized.is_none() {
@@ -162,10 +165,13 @@ impl Case {
             [vector(device, self.experts)?, vector(device, self.experts)?, vector(device, self.experts)?];
         let mut experts = Vec::new();
         for (gate_up, down) in pairs {
-            let (gate_up_bias, down_bias) = (vector(device, 2 * ffn)?, vector(device, hidden)?);
+            let gate_up_bias = vector(device, 2 * ffn)?;
+            let down_bias = vector(device, hidden)?;
             experts.push(Expert { gate_up, gate_up_bias, down, down_bias });
         }
-        let (gating, routing, held) = (self.gating, self.routing, self.held.clone().unwrap_or(0..self.experts));
+        let gating = self.gating;
+        let routing = self.routing;
+        let held = self.held.clone().unwrap_or(0..self.experts);
         let layer = Experts {
             table: None,
             first_site: 0,
@@ -181,9 +187,10 @@ impl Case {
         };
         checked(device.reserve_experts(MAX_ROWS, &layer))?;
         launch_log::take();
-        let (mut attended, mut x) = (checked(device.buffer(rows, hidden))?, checked(device.buffer(rows, hidden))?);
-        let (mut residual, mut out) =
-            (checked(device.buffer_f32(rows, hidden))?, checked(device.buffer_f32(rows, hidden))?);
+        let mut attended = checked(device.buffer(rows, hidden))?;
+        let mut x = checked(device.buffer(rows, hidden))?;
+        let mut residual = checked(device.buffer_f32(rows, hidden))?;
+        let mut out = checked(device.buffer_f32(rows, hidden))?;
         device.put(&mut attended, &vec![0.0; rows * hidden]);
         // The RMS of these rows is 2, so normalizing them is exact and both devices select the same experts.
         let signs: Vec<f32> = (0..rows * hidden).map(|_| if random.random() { 2.0 } else { -2.0 }).collect();
@@ -277,7 +284,8 @@ pub fn quantized_experts(settings: &Settings) -> Result<String, String> {
     {
         let any = Case::random(&mut random, i as u64);
         let (hidden, ffn) = if types.iter().all(|dtype| dtype.block_len() <= 32) { (352, 96) } else { (256, 256) };
-        let (routing, held) = (Routing { chosen: 2, ..any.routing }, (i % 4 == 2).then_some(1..experts));
+        let routing = Routing { chosen: 2, ..any.routing };
+        let held = (i % 4 == 2).then_some(1..experts);
         let case = Case { quantized: Some(*types), rows, hidden, ffn, experts, routing, held, ..any };
         cases.push((case, [Element::Bf16, Element::F16][i % 2]));
     }
@@ -322,7 +330,9 @@ pub fn fp8_experts(settings: &Settings) -> Result<String, String> {
         cases.push((case((128, 128), MAX_ROWS, (3072, 1024), 8), defaults, true));
         cases.push((case((1, WHOLE), MAX_ROWS, (2048, 768), 32), defaults, true));
     }
-    let (_log, mut in_fp8, mut worst) = (LaunchLog::start(), 0, 0f64);
+    let _log = LaunchLog::start();
+    let mut in_fp8 = 0;
+    let mut worst = 0f64;
     for (index, (case, adjust, expected)) in cases.iter().enumerate() {
         let element = [Element::Bf16, Element::F16][index % 2];
         let [got, want] = outputs(settings, case, element, true, |options| {
@@ -361,7 +371,8 @@ pub fn memory(settings: &Settings) -> Result<String, String> {
     ];
     let options = CudaOptions::new(ordinal(settings)?, Element::Bf16, 16, 16);
     let options = CudaOptions { host_experts: 1, features: Features::ALL, ..options };
-    let (mut device, mut ratios) = (checked(CudaDevice::new(options))?, Vec::new());
+    let mut device = checked(CudaDevice::new(options))?;
+    let mut ratios = Vec::new();
     for (layer, (dtype, bits, (hidden, ffn), experts)) in cases.into_iter().flat_map(|case| [(0, case), (1, case)]) {
         let bytes = vec![0; dtype.bytes(hidden * ffn).expect("whole blocks")];
         let values = vec![1.0; hidden * ffn / (128 * 128)];
@@ -375,8 +386,8 @@ pub fn memory(settings: &Settings) -> Result<String, String> {
         checked(device.finish_loading())?;
         let allocations: BTreeMap<_, _> = matrices.iter().map(|matrix| matrix.allocation()).collect();
         let rounded = |&bytes: &usize| if bytes < MIB { bytes } else { bytes.next_multiple_of(2 * MIB) };
-        let (allocated, needed) =
-            (allocations.values().map(rounded).sum::<usize>(), (3 * hidden * ffn * experts) as f64 * bits / 8.0);
+        let allocated = allocations.values().map(rounded).sum::<usize>();
+        let needed = (3 * hidden * ffn * experts) as f64 * bits / 8.0;
         let ratio = allocated as f64 / needed;
         if !(1.0..=1.03).contains(&ratio) {
             return Err(format!(
@@ -417,7 +428,8 @@ fn compare(
     cases: Vec<(Case, Element)>,
     has_all_features: fn(&Case) -> bool,
 ) -> Result<String, String> {
-    let (count, mut worst) = (cases.len(), 0f64);
+    let count = cases.len();
+    let mut worst = 0f64;
     for (case, element) in cases {
         let [got, want] = outputs(settings, &case, element, has_all_features(&case), |_| {})?;
         let error = relative_error(&got, &want);

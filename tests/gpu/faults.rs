@@ -129,7 +129,9 @@ impl WeightSource for FaultyWeights<'_> {
 
 /// In bf16, with an FP8 KV cache and with FP8 weights, the clean run passes and every planted fault fails.
 pub fn faults(settings: &Settings) -> Result<String, String> {
-    let (model, mut smallest_margin, mut problems) = (Model::fused(), f64::INFINITY, Vec::new());
+    let model = Model::fused();
+    let mut smallest_margin = f64::INFINITY;
+    let mut problems = Vec::new();
     for format in [Format::BF16, Format::FP8_KV, Format::fp8_weights(Scaling::Block, Math::Fast)] {
         let checkpoint = model.write(format)?;
         let check = LayerCheck::new(&checkpoint.files, format, SMALL_PREFILL)?;

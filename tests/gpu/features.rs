@@ -24,7 +24,8 @@ fn for_each_rig(
     mut check: impl FnMut(&Rig) -> Result<(), String>,
 ) -> Result<(), String> {
     let checkpoint = model.write(format)?;
-    let (config, weights) = (&checkpoint.files.config, &*checkpoint.files.weights);
+    let config = &checkpoint.files.config;
+    let weights = &*checkpoint.files.weights;
     layouts(tensor_sizes(config, weights)).into_iter().try_for_each(|tensor| {
         let subject =
             Subject::of_model(config, weights, Layout { tensor, pipeline: 1 }, Division::GPU).map_err(text)?;

@@ -61,7 +61,8 @@ impl Part {
     fn values(&self) -> Vec<f32> {
         let scales_per_row = self.cols.div_ceil(self.block.1);
         let value = |i: usize| {
-            let (row, col) = (i / self.cols, i % self.cols);
+            let row = i / self.cols;
+            let col = i % self.cols;
             let scale = self.scales[row / self.block.0 * scales_per_row + col / self.block.1];
             e4m3::to_f32(self.codes[i]) * scale
         };
@@ -72,7 +73,9 @@ impl Part {
 fn kernels(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(8);
     let cases = if settings.is_short() { 3 } else { 48 };
-    let (mut count, mut worst, mut paths) = (0, (0f64, 0f64), BTreeSet::new());
+    let mut count = 0;
+    let mut worst = (0f64, 0f64);
+    let mut paths = BTreeSet::new();
     let kinds = [Math::Exact, Math::Fast].into_iter().flat_map(|math| [(Element::Bf16, math), (Element::F16, math)]);
     for (element, math) in kinds {
         let mut check = GemmCheck::new(settings, element, math, (32, 1e-5))?;

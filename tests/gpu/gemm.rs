@@ -143,7 +143,8 @@ impl GemmCheck {
         // As a tensor-parallel rank's table, it begins after one of the tokens.
         let table = self.device.load_matrix(&[*raw]).map_err(|e| e.to_string())?;
         self.begin_step(&tokens)?;
-        let (mut part, first) = (self.buffer(5, raw.cols, true, None)?, tokens[0] + 1);
+        let mut part = self.buffer(5, raw.cols, true, None)?;
+        let first = tokens[0] + 1;
         self.device.embed_part(&table, first as usize, &mut part);
         self.device.end_step().map_err(|e| e.to_string())?;
         let zeros = vec![0.0; raw.cols];
@@ -161,7 +162,8 @@ impl GemmCheck {
         w: &[f32],
         what: &str,
     ) -> Result<(), String> {
-        let (outs, cols) = (raw.iter().map(|part| part.rows).sum::<usize>(), raw[0].cols);
+        let outs = raw.iter().map(|part| part.rows).sum::<usize>();
+        let cols = raw[0].cols;
         let what = format!("{:?}, {rows} rows, {cols} in, {what}", self.element);
         let matrix: Matrix = self.device.load_matrix(raw).map_err(|e| e.to_string())?;
         let round = |x: f32| match self.element {
@@ -204,7 +206,8 @@ impl GemmCheck {
         }
         // With fewer rows, the next GEMM finishes the norm.
         if rows > 32 {
-            let (weights, eps) = (&before[..outs], 0.1);
+            let weights = &before[..outs];
+            let eps = 0.1;
             let norm = Norm { weight: &self.vector(weights)?, eps };
             let mut residual = self.buffer(rows, outs, true, Some(&before))?;
             self.device.linear_add_norm(&input, rows, &matrix, vector.as_ref(), &mut residual, norm, &mut out);

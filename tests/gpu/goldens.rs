@@ -261,7 +261,8 @@ pub fn repeat(settings: &Settings) -> Result<String, String> {
         Ok(())
     })?;
     let checkpoint = Model::fused().write_conditioned(Format::BF16)?;
-    let (alone, batched) = (batches(settings, &checkpoint.files, 1)?, batches(settings, &checkpoint.files, 8)?);
+    let alone = batches(settings, &checkpoint.files, 1)?;
+    let batched = batches(settings, &checkpoint.files, 8)?;
     Ok(format!("{} models repeat bit for bit; alone: {alone}; batched: {batched}", models.len()))
 }
 
@@ -286,7 +287,8 @@ pub fn smollm2(settings: &Settings) -> Result<String, String> {
     let files = distkv_model::load::open(&smollm2::path()).map_err(text)?;
     let setup = Setup { device: settings.device, ..Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[2048]) };
     let cluster = setup.start(&files);
-    let (mut positions, mut near_ties) = (0, 0);
+    let mut positions = 0;
+    let mut near_ties = 0;
     for mut rest in smollm2::golden().greedy {
         while !rest.float32.is_empty() {
             let output = tokens(cluster.submit(rest.ids.clone(), rest.float32.len(), false));

@@ -99,10 +99,12 @@ fn home_over(settings: &Settings, fabric: FabricChoice) -> Result<String, String
     drop(full);
     cluster.lenders[0].drain();
     let completion = pending.finish()?;
-    let (stats, lanes) = (cluster.node.stats(), check_lanes(&cluster.node, fabric));
+    let stats = cluster.node.stats();
+    let lanes = check_lanes(&cluster.node, fabric);
     cluster.stop();
     lanes?;
-    let (fetched, recomputed) = (stats.blocks.fetched, stats.counters.recomputed_tokens);
+    let fetched = stats.blocks.fetched;
+    let recomputed = stats.counters.recomputed_tokens;
     if fetched == 0 || recomputed > 0 {
         return Err(format!("{fetched} rBlocks migrated back, and {recomputed} tokens were recomputed"));
     }

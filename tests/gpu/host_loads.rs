@@ -56,7 +56,9 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
     let device = gpu(settings, Element::Bf16)?;
     let main = Arc::new(device.pool(SHAPE, BLOCKS + BLOCKS / 8).map_err(text)?);
     let host = Arc::new(KvPool::new(SHAPE, 3 * BLOCKS as u32).map_err(text)?);
-    let (instance, pools, mut copier) = (InstanceId(1), vec![main.clone(), host.clone()], main.copier().map_err(text)?);
+    let instance = InstanceId(1);
+    let pools = vec![main.clone(), host.clone()];
+    let mut copier = main.copier().map_err(text)?;
     copier.register(host.memory()).map_err(text)?;
     let parts = ServiceParts {
         instance,
@@ -70,8 +72,10 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
     };
     let service = TransferService::start(parts).map_err(text)?;
     let tiers = Tiers { main: main.clone(), host: Some(host.clone()), disk: None };
-    let (mut scheduler, mut batch) = (Scheduler::new(CONFIG, tiers, b"model", Box::new(HostTier)), Batch::default());
-    let (mut loaded, mut time) = (0, Duration::ZERO);
+    let mut scheduler = Scheduler::new(CONFIG, tiers, b"model", Box::new(HostTier));
+    let mut batch = Batch::default();
+    let mut loaded = 0;
+    let mut time = Duration::ZERO;
     for id in 1..=TURNS {
         let prompt = vec![id as u32 % 2; BLOCKS * SHAPE.block_tokens as usize + 1];
         scheduler.add(NewSequence { id, limit: prompt.len() + 1, prompt: prompt.into(), ..NewSequence::default() });
@@ -86,7 +90,9 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
             scheduler.commit(&batch.items);
             for action in scheduler.poll_actions().collect::<Vec<_>>() {
                 let Action::Load(load) = action else { continue };
-                let (ticket, blocks, started) = (load.ticket, load.blocks.len(), Instant::now());
+                let ticket = load.ticket;
+                let blocks = load.blocks.len();
+                let started = Instant::now();
                 let transfer = service.load(load, Box::new(drop)).filter(|transfer| transfer.blocks == blocks);
                 let transfer = transfer.ok_or("the host tier has lost blocks")?;
                 let pairs = pairs(&transfer.to, &transfer.from);

@@ -70,7 +70,8 @@ impl Case {
 
     fn within(random: &mut ChaCha8Rng, dtype: KvDtype, head_dims: &[usize], max_context: u32) -> Self {
         let head_dim = *head_dims.choose(random).expect("not empty");
-        let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..17));
+        let kv_heads = random.random_range(1..4);
+        let group = random.random_range(1..17);
         let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
         let extreme = if random.random_bool(0.2) { 80.0 } else { 1.0 };
         let shape = AttentionShape {
@@ -82,7 +83,8 @@ impl Case {
         };
         // Other layers of the model may have wider heads.
         let widening = if random.random_bool(0.3) { 2 } else { 1 };
-        let (wide, head) = (widening * kv_heads as u32, head_dim as u32);
+        let wide = widening * kv_heads as u32;
+        let head = head_dim as u32;
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: head, block_tokens, dtype };
         let mut case = Self {
             shape,
@@ -98,9 +100,11 @@ impl Case {
         for _ in 0..random.random_range(1..6) {
             let rows = if only_decode { 1 } else { *[1u32, 2, 5, 16, 40, 130].choose(random).expect("not empty") };
             let context = if random.random_bool(0.1) { 0 } else { random.random_range(0..max_context) };
-            let (row, sparse) = (case.slots.len() as u32, random.random_bool(0.3));
+            let row = case.slots.len() as u32;
+            let sparse = random.random_bool(0.3);
             let empty = random.random_bool(0.05);
-            let (first, mut position) = (case.runs.len() as u32, 0);
+            let first = case.runs.len() as u32;
+            let mut position = 0;
             while position < context + rows {
                 let tokens = (context + rows - position).min(block_tokens);
                 // An rBlock in the middle of a sequence may be partly filled too.
@@ -165,7 +169,9 @@ impl Case {
 pub fn attention(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(1);
-    let (mut worst, mut worst_lse, mut count) = (0f64, 0f32, 0);
+    let mut worst = 0f64;
+    let mut worst_lse = 0f32;
+    let mut count = 0;
     let kinds = [(Element::Bf16, KvDtype::Bf16), (Element::F16, KvDtype::F16), (Element::Bf16, KvDtype::Fp8)];
     for (element, dtype) in kinds {
         let mut device = gpu(settings, element)?;
@@ -206,14 +212,20 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
             device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             device.end_step().map_err(|e| e.to_string())?;
-            let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);
+            let mut got = vec![0.0; rows * shape.q_width()];
+            let mut got_lse = vec![0.0; rows * shape.heads];
             device.download(&o, rows, &mut got).map_err(|e| e.to_string())?;
             device.download(&lse, rows, &mut got_lse).map_err(|e| e.to_string())?;
 
-            let (mut want, mut want_lse) = (vec![0.0; got.len()], vec![0.0; got_lse.len()]);
-            let (stride, seqs, runs) = (shape.qkv_width(), &case.seqs, &case.runs);
+            let mut want = vec![0.0; got.len()];
+            let mut want_lse = vec![0.0; got_lse.len()];
+            let stride = shape.qkv_width();
+            let seqs = &case.seqs;
+            let runs = &case.runs;
             // The reference kernel is slow, so each thread takes four rows.
-            let (width, heads, window) = (shape.q_width(), shape.heads, case.window);
+            let width = shape.q_width();
+            let heads = shape.heads;
+            let window = case.window;
             std::thread::scope(|scope| {
                 let rows = want.chunks_mut(4 * width).zip(want_lse.chunks_mut(4 * heads)).zip(q.chunks(4 * stride));
                 for (part, ((want, want_lse), q)) in rows.enumerate() {
@@ -383,7 +395,8 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
     let mut worst = (0f64, "");
     let all = [1, 2, 7, 8, 9, 16, 31, 33, 64, 65, 100, 200, 513, 1000];
     for (i, &rows) in all.iter().cycle().take(42).enumerate() {
-        let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..5));
+        let kv_heads = random.random_range(1..4);
+        let group = random.random_range(1..5);
         let head_dim = *[16, 64, 80, 128].choose(&mut random).expect("not empty");
         let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0, latent: None };
         let case = RowsCase {
@@ -449,7 +462,8 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
     let mut device = gpu(settings, Element::Bf16)?;
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = device.pool(kv, 16).map_err(|e| e.to_string())?;
-    let (mut all, mut same) = (0, 0);
+    let mut all = 0;
+    let mut same = 0;
     for round in 0..if settings.is_short() { 6 } else { 60 } {
         let vocab = *[33usize, 320, 32000, 128_256].choose(&mut random).expect("not empty");
         let rows = random.random_range(1..20usize);

@@ -35,7 +35,8 @@ pub fn large(settings: &Settings) -> Result<String, String> {
         println!("    layer by layer, {}", named(&model.name, || report.verdict())?);
     }
     condition(&mut checkpoint.files);
-    let (all, mut summary) = (PROMPT_TOKENS + OUTPUT_TOKENS, Vec::new());
+    let all = PROMPT_TOKENS + OUTPUT_TOKENS;
+    let mut summary = Vec::new();
     for format in formats {
         let mut reference = Reference::new(&checkpoint.files, format.kv)?;
         // With chunks of 16 rows, prefill takes the decode kernels.

@@ -109,7 +109,8 @@ impl<'a> LayerCheck<'a> {
     }
 
     fn run_on_gpu(&self, settings: &Settings, last_step_only: bool, fault: Option<Fault>) -> Result<Report, String> {
-        let (format, rows) = (self.format, self.prefill);
+        let format = self.format;
+        let rows = self.prefill;
         let options = CudaOptions::new(ordinal(settings)?, Element::for_kv(format.kv).map_err(text)?, rows, rows);
         let device = CudaDevice::new(CudaOptions {
             features: Features::ALL.without(Feature::Graphs),
@@ -126,7 +127,8 @@ impl<'a> LayerCheck<'a> {
         let device = probe.device();
         device.finish_loading().map_err(text)?;
         let pool = device.pool(config.kv_shape(BLOCK_TOKENS, format.kv), self.pool.blocks() as usize);
-        let (pool, mut steps) = (Arc::new(pool.map_err(text)?), steps(rows));
+        let pool = Arc::new(pool.map_err(text)?);
+        let mut steps = steps(rows);
         if last_step_only {
             steps.drain(..steps.len() - 1);
             self.copy_kv_to(&pool)?;

@@ -133,7 +133,8 @@ pub fn longest(settings: &Settings) -> Result<String, String> {
             Ok::<_, String>(worst.max(relative_error(got, &one.step(position..position + 1, lost.clone())?)))
         })
     };
-    let (error, blocks) = (worst_error(0..0)?, last / BLOCK_TOKENS);
+    let error = worst_error(0..0)?;
+    let blocks = last / BLOCK_TOKENS;
     let mut control = f64::INFINITY;
     for part in 0..POOLS {
         control = control.min(worst_error(part * blocks / POOLS..(part + 1) * blocks / POOLS)?);

@@ -17,7 +17,8 @@ const TOLERANCE: f64 = 0.01;
 /// refused with advice.
 pub fn pool_fills_the_gpu(settings: &Settings) -> Result<String, String> {
     let context = Context::open(ordinal(settings)?).map_err(|e| e.to_string())?;
-    let (total, free) = (context.properties().memory, || context.free_memory().map_err(|e| e.to_string()));
+    let total = context.properties().memory;
+    let free = || context.free_memory().map_err(|e| e.to_string());
     let before = free()?;
     let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
     // rBlocks of half a MiB keep their number manageable.

@@ -89,7 +89,9 @@ impl LatentCase {
 
     /// The steps, each with whether it attends.
     fn steps(&self) -> Vec<(Step, bool)> {
-        let (sequences, context, end) = (vec![vec![0; self.len()]; SEQUENCES], self.context, self.context + self.chunk);
+        let sequences = vec![vec![0; self.len()]; SEQUENCES];
+        let context = self.context;
+        let end = self.context + self.chunk;
         let step = |chunks: &[Chunk]| Step::new(&sequences, chunks, false);
         let append = |first: usize| (step(&[(0, first..context.min(first + 1000))]), false);
         // As at a creditor, which has some rBlocks of one sequence and none of another.
@@ -104,9 +106,10 @@ impl LatentCase {
     }
 
     fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool) -> device::Result<Outputs> {
-        let (random, layer) = (&mut ChaCha8Rng::seed_from_u64(1), KvLayer::full(1));
-        let (shape @ LatentShape { heads, rank, nope_dim, value_dim, .. }, absorbed) =
-            (self.shape, self.shape.absorbed());
+        let random = &mut ChaCha8Rng::seed_from_u64(1);
+        let layer = KvLayer::full(1);
+        let shape @ LatentShape { heads, rank, nope_dim, value_dim, .. } = self.shape;
+        let absorbed = self.shape.absorbed();
         let expand = noise(random, heads * (nope_dim + value_dim) * rank, 1.7 / (rank as f32).sqrt());
         let by_head = || expand.chunks((nope_dim + value_dim) * rank).map(|head| head.split_at(nope_dim * rank));
         let absorb: Vec<f32> = by_head()
@@ -130,10 +133,15 @@ impl LatentCase {
         };
         let mut outputs = Outputs::new();
         for (step, attends) in self.steps() {
-            let (rows, q_width, width) = (step.tokens.len(), heads * shape.qk_dim(), absorbed.q_width());
-            let (mut q, mut kv) = (device.buffer(rows, q_width)?, device.buffer(rows, absorbed.head_dim)?);
-            let (mut queries, mut o) = (device.buffer(rows, width)?, device.buffer(rows, width)?);
-            let (mut lse, mut values) = (device.buffer_f32(rows, heads)?, device.buffer(rows, heads * value_dim)?);
+            let rows = step.tokens.len();
+            let q_width = heads * shape.qk_dim();
+            let width = absorbed.q_width();
+            let mut q = device.buffer(rows, q_width)?;
+            let mut kv = device.buffer(rows, absorbed.head_dim)?;
+            let mut queries = device.buffer(rows, width)?;
+            let mut o = device.buffer(rows, width)?;
+            let mut lse = device.buffer_f32(rows, heads)?;
+            let mut values = device.buffer(rows, heads * value_dim)?;
             device.put(&mut q, &noise(random, rows * q_width, 1.0));
             device.put(&mut kv, &noise(random, rows * absorbed.head_dim, 1.0));
             device.begin_step(&positions, &StepInput { logit_rows: &[], ..step.input() }, pool, &[])?;
@@ -254,9 +262,11 @@ impl DeltaCase {
 
     /// The projections `qkvz` and `gates` of a step.
     fn projections(&self, random: &mut ChaCha8Rng, rows: usize) -> [Vec<f32>; 2] {
-        let (shape, heads) = (self.shape, self.shape.value_heads);
+        let shape = self.shape;
+        let heads = self.shape.value_heads;
         let width = shape.channels() + shape.value_width();
-        let (mut qkvz, mut gates) = (noise(random, rows * width, 1.0), noise(random, rows * shape.gates(), 3.0));
+        let mut qkvz = noise(random, rows * width, 1.0);
+        let mut gates = noise(random, rows * shape.gates(), 3.0);
         let repeated = noise(&mut ChaCha8Rng::seed_from_u64(3), 2 * shape.key_width(), 1.0);
         for (qkvz, gates) in qkvz.chunks_mut(width).zip(gates.chunks_mut(shape.gates())) {
             let (b, a) = gates.split_at_mut(shape.gates() - heads);
@@ -277,7 +287,9 @@ impl DeltaCase {
 
     /// Runs sequences through one layer's state: from zeros, in place, and from checkpoints.
     fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool, layer: StateLayer) -> device::Result<Outputs> {
-        let (random, shape, heads) = (&mut ChaCha8Rng::seed_from_u64(2), self.shape, self.shape.value_heads);
+        let random = &mut ChaCha8Rng::seed_from_u64(2);
+        let shape = self.shape;
+        let heads = self.shape.value_heads;
         let is_mamba = shape.rule == UpdateRule::Mamba2;
         let net = DeltaNet {
             least_log_decay: 0.0,
@@ -293,18 +305,21 @@ impl DeltaCase {
         };
         // The states' blocks are interleaved, in descending order.
         let blocks = |state: usize| (0..layer.blocks).rev().map(move |index| (self.sequences() * index + state) as u32);
-        let (sequences, mut outputs) =
-            (vec![vec![0; self.long + Self::TOKENS_AFTER_LONG]; self.sequences()], Outputs::new());
+        let sequences = vec![vec![0; self.long + Self::TOKENS_AFTER_LONG]; self.sequences()];
+        let mut outputs = Outputs::new();
         for chunks in self.steps() {
             let step = Step::new(&sequences, &chunks.iter().map(|(chunk, _)| chunk.clone()).collect::<Vec<_>>(), false);
-            let (mut states, rows, width) = (GroupInput::default(), step.tokens.len(), shape.value_width());
+            let mut states = GroupInput::default();
+            let rows = step.tokens.len();
+            let width = shape.value_width();
             for (seq, ((state, _), checkpoint)) in step.seqs.iter().zip(&chunks) {
                 states.add_state(*seq, blocks(*state), checkpoint.iter().copied().flat_map(blocks));
             }
             device.reserve_delta(rows, &shape)?;
-            let (qkvz, gates) =
-                (&mut device.buffer(rows, shape.channels() + width)?, &mut device.buffer_f32(rows, shape.gates())?);
-            let (convolved, out) = (&mut device.buffer(rows, shape.channels())?, &mut device.buffer(rows, width)?);
+            let qkvz = &mut device.buffer(rows, shape.channels() + width)?;
+            let gates = &mut device.buffer_f32(rows, shape.gates())?;
+            let convolved = &mut device.buffer(rows, shape.channels())?;
+            let out = &mut device.buffer(rows, width)?;
             let projections = self.projections(random, rows);
             device.put(qkvz, &projections[0]);
             device.put(gates, &projections[1]);
@@ -322,7 +337,8 @@ impl DeltaCase {
         let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 144, block_tokens: BLOCK_TOKENS as u32, dtype };
         let layer = StateLayer { first_row: self.shape.state_rows(), blocks: self.shape.state_blocks(&kv, 2) };
         let blocks = self.sequences() * layer.blocks.max(kv.blocks_for(self.long + Self::TOKENS_AFTER_LONG));
-        let (_log, mut on_gpu) = (LaunchLog::start(), None);
+        let _log = LaunchLog::start();
+        let mut on_gpu = None;
         let was_chunked = || launch_log::take().iter().any(|name| name.starts_with("delta_chunk_scan"));
         let error = compare(
             settings,
@@ -395,14 +411,16 @@ pub fn delta(settings: &Settings) -> Result<String, String> {
             (shapes.into_iter().map(|shape| (shape, Random)).chain(hard).collect(), 700)
         }
     };
-    let (mut worst, mut apart) = (0f64, Vec::new());
+    let mut worst = 0f64;
+    let mut apart = Vec::new();
     for (&(shape, inputs), dtype) in cases.iter().zip([KvDtype::Bf16, KvDtype::F16].into_iter().cycle()) {
         let case = DeltaCase { shape, inputs, long };
         let (error, between) = case.check(settings, dtype).map_err(|error| format!("{case:?}: {error}"))?;
         worst = worst.max(error);
         apart.extend(between);
     }
-    let (chunked, apart) = (apart.len(), apart.into_iter().fold(0.0, f64::max));
+    let chunked = apart.len();
+    let apart = apart.into_iter().fold(0.0, f64::max);
     Ok(format!(
         "{} cases, rows within {worst:.1e}; {chunked} in the chunked form, within {apart:.1e} of the recurrent",
         cases.len()

@@ -254,7 +254,8 @@ struct ContinuousXielu(Arc<dyn WeightSource>);
 impl WeightSource for ContinuousXielu {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
         static EPSILON: f32 = -1e-6;
-        let (tensor, bytes) = (self.0.get(param)?, bytemuck::bytes_of(&EPSILON));
+        let tensor = self.0.get(param)?;
+        let bytes = bytemuck::bytes_of(&EPSILON);
         let published = RawTensor { dtype: DType::F32, bytes, stored: None, ..tensor };
         Some(if let Param::Layer(_, LayerParam::XieluEps) = param { published } else { tensor })
     }

@@ -24,7 +24,8 @@ const OUTPUT_TOKENS: usize = 3;
 /// or to a pool on the host, and through an RDMA adapter if there is one.
 pub fn overlap(settings: &Settings) -> Result<String, String> {
     let (tokens, chunk) = SIZES[usize::from(settings.is_short())];
-    let (folder, heads) = (tempfile::tempdir().map_err(text)?, if settings.is_short() { 1 } else { 16 });
+    let folder = tempfile::tempdir().map_err(text)?;
+    let heads = if settings.is_short() { 1 } else { 16 };
     let sizes = json!({
         "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3, "head_dim": 64,
         "num_attention_heads": heads, "num_key_value_heads": heads

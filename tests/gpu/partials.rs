@@ -60,17 +60,20 @@ struct Lane {
 pub fn partials(settings: &Settings) -> Result<String, String> {
     const LAYERS: usize = 3;
     let mut random = ChaCha8Rng::seed_from_u64(7);
-    let (mut worst, mut merges) = (0f64, 0);
+    let mut worst = 0f64;
+    let mut merges = 0;
     for element in [Element::Bf16, Element::F16] {
         let mut device = gpu(settings, element)?;
         let failed = |e: distkv_compute::device::DeviceError| e.to_string();
         let dtype = device.query_dtype();
         for case in 0..60 {
-            let (kv_heads, group) = (random.random_range(1..9), random.random_range(1..5));
+            let kv_heads = random.random_range(1..9);
+            let group = random.random_range(1..5);
             let head_dim = *[64, 80, 96, 128, 192, 256].choose(&mut random).expect("not empty");
             let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0, latent: None };
             let rows = *[1, 2, 7, 32, 33, 200, 700].choose(&mut random).expect("not empty");
-            let (width, heads) = (shape.q_width(), shape.heads);
+            let width = shape.q_width();
+            let heads = shape.heads;
             let describe = |what: &str| format!("{what}; {}, case {case}: {rows} rows, {shape:?}", element.suffix());
 
             let mut qkv = device.buffer(rows, shape.qkv_width()).map_err(failed)?;
@@ -102,7 +105,8 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             }
             let pool = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
             let pool = device.pool(pool, 4).map_err(failed)?;
-            let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
+            let tokens = vec![0; rows];
+            let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
             let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
             let step = StepInput {
                 tokens: &tokens,
@@ -177,7 +181,8 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             }
             device.end_step().map_err(failed)?;
 
-            let (mut got, mut got_lse) = (vec![0.0; want.len()], vec![0.0; want_lse.len()]);
+            let mut got = vec![0.0; want.len()];
+            let mut got_lse = vec![0.0; want_lse.len()];
             device.download(&o, rows, &mut got).map_err(failed)?;
             device.download(&lse, rows, &mut got_lse).map_err(failed)?;
             lanes.iter().for_each(|lane| device.close_lane(lane.creditor));
@@ -212,7 +217,9 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
     const LAYER: usize = 1;
     let mut random = ChaCha8Rng::seed_from_u64(11);
     let text = |e: distkv_fabric::Error| e.to_string();
-    let (mut worst, mut worst_lse, mut count) = (0f64, 0f32, 0);
+    let mut worst = 0f64;
+    let mut worst_lse = 0f32;
+    let mut count = 0;
     let mut cpu = CpuHolder::new(CpuOptions { pin: false, ..CpuOptions::default() }).map_err(|e| e.to_string())?;
     for (element, kv) in [(Element::Bf16, KvDtype::Bf16), (Element::F16, KvDtype::F16), (Element::Bf16, KvDtype::Fp8)] {
         let device = gpu(settings, element)?;
@@ -220,7 +227,8 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
         let mut holder = device.holder().map_err(failed)?;
         for id in 1..=60 {
             let case = Case::new(&mut random, kv);
-            let (shape, rows) = (case.shape, case.rows());
+            let shape = case.shape;
+            let rows = case.rows();
             let host = Arc::new(case.host_pool(&mut random, LAYER)?);
             let pool = Arc::new(device.pool(case.kv, case.blocks as usize).map_err(failed)?);
             // Fill the pool through a debtor's ring buffer.
@@ -234,7 +242,8 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
             }
             let last = case.blocks - 1;
             holder.wait_for_imports().map_err(failed)?;
-            let (mut returned, mut original) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
+            let mut returned = vec![0; case.kv.layer_bytes()];
+            let mut original = vec![0; case.kv.layer_bytes()];
             for layer in 0..case.kv.layers as usize {
                 pool.copy_layer_to(layer, last, &ring, 0).and_then(|()| ring.read(0, &mut returned)).map_err(text)?;
                 host.memory().read(host.offset(layer, last), &mut original).map_err(text)?;
@@ -250,7 +259,8 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
             let mut inbox = Mailbox::new(geometry).map_err(text)?;
             let queries = noise(&mut random, rows * shape.q_width(), 1.0);
             dtype.put(inbox.body_mut(1, geometry.rows_bytes(rows)), queries.iter().copied());
-            let (q_bytes, partial_bytes) = (geometry.rows_bytes(rows), geometry.partial_bytes(rows) - HEADER);
+            let q_bytes = geometry.rows_bytes(rows);
+            let partial_bytes = geometry.partial_bytes(rows) - HEADER;
             // A creditor lists rBlocks by loan, so they need not be in order of position.
             let mut runs = case.runs.clone();
             for seq in case.seqs.iter().filter(|_| id % 3 == 0) {
@@ -265,7 +275,8 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
                     SlotBody { dtype, queries: inbox.body(1, q_bytes), partials: outbox.body_mut(1, partial_bytes) };
                 let layer = LayerAttention { heads: shape, window: case.window, kv: LAYER };
                 kernel.micro_attention(&layer, pool, &step, body).map_err(failed)?;
-                let (mut o, mut lse) = (vec![0.0; queries.len()], vec![0.0; rows * shape.heads]);
+                let mut o = vec![0.0; queries.len()];
+                let mut lse = vec![0.0; rows * shape.heads];
                 let (o_bytes, lse_bytes) = outbox.body(1, partial_bytes).split_at(q_bytes);
                 dtype.each(o_bytes, |i, x| o[i] = x);
                 QueryDtype::F32.each(lse_bytes, |i, x| lse[i] = x);

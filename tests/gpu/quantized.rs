@@ -32,7 +32,8 @@ pub fn quantized_with_features(settings: &Settings) -> Result<String, String> {
 
 fn gemms(settings: &Settings, has_all_features: bool) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(31);
-    let (mut count, mut worst) = (0, (0f64, 0f64));
+    let mut count = 0;
+    let mut worst = (0f64, 0f64);
     let stride = if settings.is_short() { 4 } else { 1 };
     for element in [Element::Bf16, Element::F16] {
         // Kernels that dequantize in registers also round scales and offsets to the activation type.
@@ -101,7 +102,8 @@ pub fn repack(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(32);
     let device =
         |has_all_features| GemmCheck::with_kernels(settings, (Element::Bf16, Math::Exact), has_all_features, (0, 0.0));
-    let (mut on_cpu, mut on_gpu) = (device(false)?, device(true)?);
+    let mut on_cpu = device(false)?;
+    let mut on_gpu = device(true)?;
     // Each type alone, and stacked on one that needs a wider format. The last is uploaded in several pieces.
     let mut cases: Vec<_> = TYPES.iter().flat_map(|it| [vec![(*it, 5)], vec![(TYPES[0], 3), (*it, 18)]]).collect();
     // FP4 with scales of one byte.
@@ -115,7 +117,8 @@ pub fn repack(settings: &Settings) -> Result<String, String> {
             |&(layout, rows): &((DType, _), _)| (layout.0, rows, random_blocks(&mut random, layout, rows * cols, 1.0));
         let parts: Vec<_> = case.iter().map(part).collect();
         let outs = parts.iter().map(|(_, rows, _)| *rows).sum::<usize>();
-        let (raw, features) = (tensors(&parts, cols), (0..outs as u32).rev().step_by(outs.div_ceil(100)));
+        let raw = tensors(&parts, cols);
+        let features = (0..outs as u32).rev().step_by(outs.div_ceil(100));
         let features: Vec<_> = features.collect();
         if on_gpu.read_back(&raw, &features)? != on_cpu.read_back(&raw, &features)? {
             return Err(format!("the weights differ for {case:?}"));

@@ -111,7 +111,8 @@ impl Pending {
 
     /// Cancels the request as soon as `is_enough` accepts the number of tokens so far.
     pub fn finish_or_cancel(mut self, mut is_enough: impl FnMut(usize) -> bool) -> Result<Completion, String> {
-        let (mut tokens, mut logprobs) = (Vec::new(), Vec::new());
+        let mut tokens = Vec::new();
+        let mut logprobs = Vec::new();
         loop {
             match self.stream.blocking_next().ok_or("a stream ended without a finish reason")? {
                 EngineOutput::Token { id, logprobs: reported } => {
@@ -123,7 +124,8 @@ impl Pending {
                     }
                 }
                 EngineOutput::Finished { reason } => {
-                    let (request, stopped) = (self.request, reason == FinishReason::Stop);
+                    let request = self.request;
+                    let stopped = reason == FinishReason::Stop;
                     let missed_stop = tokens.iter().any(|token| request.stop_tokens.contains(token));
                     if missed_stop || stopped == (tokens.len() == request.max_tokens) {
                         return Err(format!("{tokens:?} ended with {reason:?}, which does not fit {request:?}"));
@@ -145,7 +147,8 @@ impl Completion {
         let mut worst = 0f64;
         for (index, logits) in logits.iter().enumerate().take(self.tokens.len() + usize::from(self.stopped)) {
             let rms = (logits.iter().map(|&x| f64::from(x * x)).sum::<f64>() / logits.len() as f64).sqrt();
-            let (mut penalized, penalty) = (logits.clone(), sampling.repetition_penalty);
+            let mut penalized = logits.clone();
+            let penalty = sampling.repetition_penalty;
             for &token in &seen {
                 let logit = &mut penalized[token as usize];
                 *logit = if *logit > 0.0 { *logit / penalty } else { *logit * penalty };
@@ -179,7 +182,8 @@ pub struct Margins {
 
 impl Margins {
     pub fn merge(self, other: Self) -> Self {
-        let (error, control) = (self.error.max(other.error), self.control.min(other.control));
+        let error = self.error.max(other.error);
+        let control = self.control.min(other.control);
         Self { positions: self.positions + other.positions, error, limit: self.limit, control }
     }
 }
@@ -240,7 +244,8 @@ impl Reference {
     /// Compares a completion and its control. Returns the reference's logits by position.
     fn run(&mut self, completion: &Completion) -> Result<Vec<Vec<f32>>, String> {
         let sequence = [[&completion.request.prompt[..], &completion.tokens].concat()];
-        let (last, end) = (completion.request.prompt.len() - 1, sequence[0].len());
+        let last = completion.request.prompt.len() - 1;
+        let end = sequence[0].len();
         let shape = self.model.config().kv_shape(BLOCK_TOKENS, self.kv);
         let pool = KvPool::new(shape, self.model.groups().local(&shape).pool_blocks(shape.blocks_for(end), 1) as u32)
             .map_err(text)?;
@@ -265,7 +270,8 @@ impl Reference {
         positions: Range<usize>,
         lost: Range<usize>,
     ) -> Result<Vec<Vec<f32>>, String> {
-        let (vocab, mut all) = (self.model.config().vocab, Vec::new());
+        let vocab = self.model.config().vocab;
+        let mut all = Vec::new();
         for start in positions.clone().step_by(CHUNK) {
             let step = Step::new(sequence, &[(0, start..positions.end.min(start + CHUNK))], true);
             let is_kept = |_: &_, run: &KvRun| !lost.contains(&(run.block as usize));

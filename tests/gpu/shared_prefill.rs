@@ -46,7 +46,8 @@ pub fn shared(settings: &Settings) -> Result<String, String> {
         wanted == Some(tokens)
     })?;
     cluster.assert_all_returned();
-    let (recoveries, lanes) = (cluster.node.stats().counters.recoveries, check_lanes(&cluster.node, FabricChoice::Shm));
+    let recoveries = cluster.node.stats().counters.recoveries;
+    let lanes = check_lanes(&cluster.node, FabricChoice::Shm);
     let computed: Vec<_> = cluster.lenders.iter().map(|lender| lender.stats().counters.helped_tokens).collect();
     let attended: Vec<_> = cluster.lenders.iter().map(rows).collect();
     cluster.stop();

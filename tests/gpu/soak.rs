@@ -127,7 +127,8 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
                 break;
             }
         };
-        let (mut got, mut last) = (0, None);
+        let mut got = 0;
+        let mut last = None;
         loop {
             match stream.blocking_next() {
                 Some(EngineOutput::Token { .. }) => {

@@ -43,7 +43,8 @@ pub fn together(settings: &Settings) -> Result<String, String> {
         Pending::submit(&cluster.node, request)
     };
     let mut pending: VecDeque<_> = (0..FIRST).map(submit).collect();
-    let (mut late, mut completions) = (FIRST..REQUESTS, Vec::new());
+    let mut late = FIRST..REQUESTS;
+    let mut completions = Vec::new();
     while let Some(next) = pending.pop_front() {
         completions.push(next?.finish_with(|count| {
             if count == OUTPUT_TOKENS / 2 {

@@ -28,8 +28,8 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
     requests[2]["structured_outputs"] = json!({"regex": "([a-z]{3}, ){9}"});
     for model in crate::common::variants(&ASSISTED[..2], &ASSISTED[2..]) {
         let dir = narrow_golden(model, 1);
-        let (plain, drafting) =
-            (node(dir.path(), &[PLAIN, &["--batch-invariant"]]), assisted(dir.path(), &["--batch-invariant"]));
+        let plain = node(dir.path(), &[PLAIN, &["--batch-invariant"]]);
+        let drafting = assisted(dir.path(), &["--batch-invariant"]);
         assert!(choices(&drafting, &requests) == choices(&plain, &requests), "{model}");
         assert_some_accepted_and_rejected(&drafting, model);
     }
@@ -37,7 +37,8 @@ fn greedy_and_sampled_output_is_bitwise_the_same() {
 
 #[test]
 fn an_update_keeps_the_assistant() {
-    let ([old, new], request) = ([1, 2].map(|seed| narrow_golden("gemma4-e", seed)), request(1, 9, 80));
+    let [old, new] = [1, 2].map(|seed| narrow_golden("gemma4-e", seed));
+    let request = request(1, 9, 80);
     add_assistant(new.path(), &assistant_config("gemma4-e"), 2);
     let updated = assisted(old.path(), &["--enable-training-api"]);
     let (status, response) = updated.post_to("/update_weights", &json!({"weight_dir": new.path()}));
@@ -47,7 +48,8 @@ fn an_update_keeps_the_assistant() {
 
 #[test]
 fn a_quantized_assistant_with_fewer_heads_drafts_through_the_option_of_vllm() {
-    let (dir, request) = (narrow_golden("gemma4-e", 1), request(1, 9, 30));
+    let dir = narrow_golden("gemma4-e", 1);
+    let request = request(1, 9, 30);
     let assistant = dir.path().join("unnamed");
     synth_int4_to(&assistant, &assistant_config("gemma4-e"), 2).unwrap();
     let config = json!({"method": "mtp", "model": assistant}).to_string();
@@ -57,8 +59,10 @@ fn a_quantized_assistant_with_fewer_heads_drafts_through_the_option_of_vllm() {
 
 #[test]
 fn an_assistant_that_does_not_fit_is_refused_with_the_reason() {
-    let (dir, wrong) = (narrow_golden("gemma4", 1), tempfile::tempdir().unwrap());
-    let (model, own) = (dir.path(), assistant_of(dir.path()));
+    let dir = narrow_golden("gemma4", 1);
+    let wrong = tempfile::tempdir().unwrap();
+    let model = dir.path();
+    let own = assistant_of(dir.path());
     synth_to(wrong.path(), &assistant_config("gemma4-e"), 1, DType::F32).unwrap();
     for (model, option, value, message) in [
         (model, "--assistant-model", wrong.path(), "it needs a number of KV heads of 1, and the model has 4"),
@@ -82,7 +86,8 @@ fn a_model_of_another_family_is_served_without_the_assistant() {
 
 #[test]
 fn a_listed_model_whose_assistant_is_missing_is_left_out() {
-    let (dirs, list) = ([1, 2].map(|seed| narrow_golden("gemma4-e", seed)), tempfile::NamedTempFile::new().unwrap());
+    let dirs = [1, 2].map(|seed| narrow_golden("gemma4-e", seed));
+    let list = tempfile::NamedTempFile::new().unwrap();
     let entry = |dir: &Path, assistant: &str| json!({"model": dir, "assistant-model": dir.join(assistant)});
     let models = [entry(dirs[0].path(), "assistant"), entry(dirs[1].path(), "typo")];
     std::fs::write(&list, json!({"kv-tokens": 512, "always-speculate": true, "models": models}).to_string()).unwrap();
@@ -98,13 +103,15 @@ mod long {
     fn ranks_and_borrowed_windows_give_the_drafts_of_one_device() {
         const KEEP: &[&str] = &["--sliding-window-kv", "keep"];
         for (model, layouts) in [("gemma4-moe", [TWO_BY_TWO, KEEP]), ("gemma4-e", [DIVIDED, KEEP])] {
-            let (dir, request) = (narrow_golden(model, 1), request(1, 400, 100));
-            let (expected, assistant) = (run(&assisted(dir.path(), &[]), &request), assistant_of(dir.path()));
+            let dir = narrow_golden(model, 1);
+            let request = request(1, 400, 100);
+            let expected = run(&assisted(dir.path(), &[]), &request);
+            let assistant = assistant_of(dir.path());
             assert!(expected.1.1 > 5, "{model}: {expected:?}");
             for layout in layouts {
                 assert_eq!(run(&assisted(dir.path(), layout), &request), expected, "{model} {layout:?}");
-                let (cluster, args) =
-                    (name(), [&["--assistant-model", assistant.to_str().unwrap()], ALWAYS, layout].concat());
+                let cluster = name();
+                let args = [&["--assistant-model", assistant.to_str().unwrap()], ALWAYS, layout].concat();
                 let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "64MiB"]);
                 let (tokens, (_, accepted)) =
                     run(&Node::start(dir.path(), &cluster, 128, Some(&lender), &args), &request);

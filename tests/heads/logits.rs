@@ -143,7 +143,8 @@ fn setup(pools: &[usize]) -> Setup {
 
 /// The largest difference between the drafts of the model in `dir` and those of transformers.
 fn difference_to_golden(name: &str, dir: &Path, chunk: usize) -> f32 {
-    let (mut golden, files) = (golden(name), open(dir));
+    let mut golden = golden(name);
+    let files = open(dir);
     let node = Drafting::start(&Setup { chunk, ..setup(&[512]) }, &files);
     // A step that takes a checkpoint of a recurrent state verifies no proposal.
     golden.logits.retain(|drafts| !files.config.has_state() || drafts.length % 16 != 0);
@@ -158,7 +159,8 @@ fn difference_to_golden(name: &str, dir: &Path, chunk: usize) -> f32 {
 }
 
 fn assert_matches_transformers(name: &str, change: impl FnOnce(&Path, &mut Tensors)) {
-    let (model, dir) = (with_head(name), tempfile::tempdir().unwrap());
+    let model = with_head(name);
+    let dir = tempfile::tempdir().unwrap();
     synth_to(dir.path(), &model.config, model.seed, DType::F32).unwrap();
     tensors::edit(dir.path(), |tensors| change(dir.path(), tensors));
     for chunk in [128, 5] {
@@ -206,7 +208,8 @@ struct Dequantized(HashMap<Param, (usize, Vec<f32>)>);
 impl WeightSource for Dequantized {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
         let (cols, values) = self.0.get(&param)?;
-        let (rows, bytes) = (values.len() / cols, bytemuck::cast_slice(values));
+        let rows = values.len() / cols;
+        let bytes = bytemuck::cast_slice(values);
         Some(RawTensor { dtype: DType::F32, rows, cols: *cols, bytes, stored: None, scales: None })
     }
 
@@ -217,23 +220,27 @@ impl WeightSource for Dequantized {
 
 #[test]
 fn quantized_heads_have_the_original_weights_and_compute_with_them() {
-    let (model, [original, fp8, int4]) = (with_head("qwen3.5"), [(); 3].map(|()| tempfile::tempdir().unwrap()));
+    let model = with_head("qwen3.5");
+    let [original, fp8, int4] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     synth_to(original.path(), &model.config, model.seed, DType::F32).unwrap();
     synth_fp8_to(fp8.path(), &model.config, model.seed, Scaling::Block).unwrap();
     synth_int4_to(int4.path(), &model.config, model.seed).unwrap();
     let values = |files: &ModelFiles| {
         let of = |param| {
-            let (stored, repacked) = (files.weights.get(param)?, files.weights.repacked(param));
+            let stored = files.weights.get(param)?;
+            let repacked = files.weights.repacked(param);
             let tensor =
                 repacked.as_ref().map_or(stored, |(dtype, bytes)| RawTensor { dtype: *dtype, bytes, ..stored });
             Some((param, (tensor.cols, dequantize(&tensor))))
         };
         Dequantized(possible_params(&files.config).filter_map(of).collect())
     };
-    let (original, text) = (values(&open(original.path())), prompt(1, 40));
+    let original = values(&open(original.path()));
+    let text = prompt(1, 40);
     // A CPU rounds FP8 weights to 16 bits once they are scaled, and this model amplifies that.
     for (dir, limit) in [(fp8, 0.05), (int4, LIMIT)] {
-        let (files, queries) = (open(dir.path()), Param::Layer(4, LayerParam::Q));
+        let files = open(dir.path());
+        let queries = Param::Layer(4, LayerParam::Q);
         assert!(files.config.head_layer() == Some(4) && files.weights.get(queries).unwrap().dtype != DType::Bf16);
         let found = values(&files);
         // Half of INT4's largest step is a sixteenth of the range.
@@ -251,9 +258,11 @@ fn quantized_heads_have_the_original_weights_and_compute_with_them() {
 fn drafts_after_accepted_and_rejected_ones_equal_those_after_a_prompt() {
     for name in variants(&KINDS[..4], &KINDS[4..]) {
         let dir = narrow_golden(name, 1);
-        let (node, prompts) = (Drafting::plain(&open(dir.path())), [13, 30, 47].map(|len| prompt(len as u64, len)));
+        let node = Drafting::plain(&open(dir.path()));
+        let prompts = [13, 30, 47].map(|len| prompt(len as u64, len));
         let outputs = prompts.each_ref().map(|prompt| node.sample(prompt, 60)).map(tokens);
-        let (all, mut follow_accepted) = (node.take(), 0);
+        let all = node.take();
+        let mut follow_accepted = 0;
         for ((prompt, output), drafts) in prompts.iter().zip(&outputs).zip(&all) {
             let text = [&prompt[..], output].concat();
             assert!(node.assert_plain(&text, drafts, name) > 30, "{name}");
@@ -284,7 +293,8 @@ fn drafts_after_a_hit_in_each_tier_equal_those_of_a_plain_run() {
                 _ => (1024, 192, if has_both { 50 } else { 40 }),
             };
             files.config.max_positions = files.config.max_positions.max(shared + 64);
-            let (disk, first) = (tempfile::tempdir().unwrap(), prompt(1, shared + 1));
+            let disk = tempfile::tempdir().unwrap();
+            let first = prompt(1, shared + 1);
             let plain = Drafting::plain(&files);
             let node = Drafting::start(&tier.add_to(setup(&[pool]), disk.path()), &files);
             let history = [first.clone(), tokens(node.sample(&first, generated))].concat();
@@ -308,17 +318,21 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
         variants(&KINDS[..2], &KINDS[2..]).into_iter().flat_map(|name| [(name, false), (name, true)])
     {
         let dir = narrow_golden(name, 1);
-        let (mut files, mut length, mut pools) = (open_short(dir.path()), 160, [64, 512, 512]);
+        let mut files = open_short(dir.path());
+        let mut length = 160;
+        let mut pools = [64, 512, 512];
         // Drafts need a second state. It must fit beside the growing index keys, into the quarter of the pool that a
         // borrowing request leaves free.
         if files.config.has_state() && files.config.index_shape().is_some() {
             (files.config.max_positions, length, pools) = (1280, 1000, [1024; 3]);
         }
         let prompt = prompt(1, length);
-        let (plain, mut node) = (Drafting::plain(&files), Drafting::start(&setup(&pools), &files));
+        let plain = Drafting::plain(&files);
+        let mut node = Drafting::start(&setup(&pools), &files);
         // The engine stops at its first logits while this lock is held.
         let logits = node.cluster.logits.clone();
-        let (paused, stream) = (logits.lock().unwrap(), node.sample(&prompt, 70));
+        let paused = logits.lock().unwrap();
+        let stream = node.sample(&prompt, 70);
         until("the prefill to end", || node.cluster.has_logits.load(Ordering::Acquire));
         let has_attended = |lender: &Instance| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
         let creditor = node.cluster.lenders.iter().position(has_attended).unwrap();
@@ -326,7 +340,8 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
             node.cluster.lenders.remove(creditor).vanish();
         }
         drop(paused);
-        let (text, mut drafts) = ([prompt, tokens(stream)].concat(), node.take().remove(0));
+        let text = [prompt, tokens(stream)].concat();
+        let mut drafts = node.take().remove(0);
         if loses_creditor {
             // The step that found the creditor gone was discarded, with its drafts.
             drafts.pop_first();
@@ -348,9 +363,10 @@ mod long {
     fn drafts_after_a_preemption_equal_those_of_a_plain_run() {
         for name in ["glm4-moe", "qwen3.5", "gemma4-moe"] {
             let dir = narrow_golden(name, 1);
-            let (files, prompts) =
-                (open(dir.path()), Vec::from_iter((0..8).map(|seed| prompt(seed, 20 + seed as usize))));
-            let (plain, node) = (Drafting::plain(&files), Drafting::start(&setup(&[512]), &files));
+            let files = open(dir.path());
+            let prompts = Vec::from_iter((0..8).map(|seed| prompt(seed, 20 + seed as usize)));
+            let plain = Drafting::plain(&files);
+            let node = Drafting::start(&setup(&[512]), &files);
             // The engine waits for this lock, so all requests arrive before the first has ended.
             let paused = node.cluster.logits.lock().unwrap();
             let streams: Vec<_> = prompts.iter().map(|prompt| node.sample(prompt, 120)).collect();

@@ -25,7 +25,9 @@ pub(super) fn run(node: &Node, request: &Value) -> (Value, (u64, u64)) {
         until("the node to be idle", || node.busy() == 0);
         counts(&node.get("/metrics"))
     };
-    let (before, found, after) = (counted(), choices(node, std::slice::from_ref(request)), counted());
+    let before = counted();
+    let found = choices(node, std::slice::from_ref(request));
+    let after = counted();
     (tokens(&found)[0].clone(), (after.0 - before.0, after.1 - before.1))
 }
 
@@ -54,7 +56,9 @@ fn ranks_draft_what_one_device_does() {
     ];
     for (model, layouts) in crate::common::variants(&cases[..2], &cases[2..]) {
         // The index keys of a sparse model's longer request would not fit into the debtor's pool.
-        let (dir, short, request) = (narrow(with_head(model).config, 1), request(1, 150, 80), request(1, 150, 200));
+        let dir = narrow(with_head(model).config, 1);
+        let short = request(1, 150, 80);
+        let request = request(1, 150, 200);
         let expected = run(&node(dir.path(), &[HEAD]), &request);
         assert!(expected.1.1 > 5, "{model}: {expected:?}");
         for layout in layouts {
@@ -73,7 +77,8 @@ fn ranks_draft_what_one_device_does() {
 
 #[test]
 fn the_output_of_adapters_is_unchanged() {
-    let (model, dir) = (with_head("deepseek-v3"), tempfile::tempdir().unwrap());
+    let model = with_head("deepseek-v3");
+    let dir = tempfile::tempdir().unwrap();
     let vocab = model.open(dir.path(), distkv_compute::device::tensor::DType::F32).config.vocab;
     distkv_model::synth::write_tokenizer(dir.path(), vocab).unwrap();
     let node = node(dir.path(), &[HEAD, &["--enable-lora"]]);
@@ -104,8 +109,8 @@ fn the_output_for_images_is_unchanged() {
 /// Trainers often save checkpoints without the head.
 #[test]
 fn an_update_replaces_the_head_or_keeps_the_first_one() {
-    let ([old, new, headless], request) =
-        ([1, 2, 1].map(|seed| narrow(with_head("qwen3.5").config, seed)), request(1, 9, 80));
+    let [old, new, headless] = [1, 2, 1].map(|seed| narrow(with_head("qwen3.5").config, seed));
+    let request = request(1, 9, 80);
     tensors::edit(headless.path(), |tensors| tensors.retain(|name, _| !name.starts_with("mtp.")));
     for (update, reference) in [(&new, &new), (&headless, &old)] {
         let updated = node(old.path(), &[HEAD, &["--enable-training-api"]]);
@@ -120,7 +125,8 @@ fn an_update_replaces_the_head_or_keeps_the_first_one() {
 
 #[test]
 fn a_disk_cache_is_not_shared_between_nodes_with_and_without_the_head() {
-    let (dir, disk) = (narrow(with_head("glm4-moe").config, 1), tempfile::tempdir().unwrap());
+    let dir = narrow(with_head("glm4-moe").config, 1);
+    let disk = tempfile::tempdir().unwrap();
     let cached_tokens = |args: &[&str]| {
         let mut node = node(dir.path(), &[args, &["--kv-disk", disk.path().to_str().unwrap()]]);
         let (_, response) = node.post(&request(1, 100, 4));
@@ -134,7 +140,9 @@ fn a_disk_cache_is_not_shared_between_nodes_with_and_without_the_head() {
 #[test]
 fn a_node_reports_an_unused_head_and_a_missing_one() {
     const VLLM: &[&str] = &["--speculative-config", r#"{"method": "mtp"}"#, "--always-speculate"];
-    let (with, (_, without), (_, other)) = (narrow(with_head("qwen3.5").config, 1), golden("qwen3.5"), golden("qwen3"));
+    let with = narrow(with_head("qwen3.5").config, 1);
+    let (_, without) = golden("qwen3.5");
+    let (_, other) = golden("qwen3");
     for (dir, args, message, drafts) in [
         (&with, &[][..], "--prediction-head loads it, for ", false),
         (&with, VLLM, "", true),

@@ -165,8 +165,8 @@ impl State {
     fn page(&self, first: usize, port: u16) -> Response {
         let git_hash = if self.uses_sha256 { &digest::SHA256 } else { &digest::SHA1_FOR_LEGACY_USE_ONLY };
         let entry = |(path, bytes): (&String, &Vec<u8>)| {
-            let (oid, size) =
-                (self.forged_id.map_or_else(|| id_with(git_hash, path, bytes), str::to_owned), bytes.len());
+            let oid = self.forged_id.map_or_else(|| id_with(git_hash, path, bytes), str::to_owned);
+            let size = bytes.len();
             match is_large(path) {
                 true => {
                     json!({"type": "file", "path": path, "size": size, "oid": COMMIT, "lfs": {"oid": oid, "size": size}})

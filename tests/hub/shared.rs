@@ -111,7 +111,8 @@ fn a_lock_that_cannot_be_opened_does_not_stop_a_download() {
 
 #[test]
 fn a_cache_that_another_program_filled_in_part_is_completed() {
-    let (mut files, template) = (model(), "chat_template.jinja");
+    let mut files = model();
+    let template = "chat_template.jinja";
     files.insert(template.into(), "{{ messages[0].content }}".into());
     for has_listing in [false, true] {
         let setup = Setup::new(files.clone());
@@ -146,7 +147,8 @@ fn a_cache_that_another_program_filled_in_part_is_completed() {
 fn damaged_files_are_replaced_and_edited_settings_are_kept() {
     let setup = Setup::new(model());
     stdout(&mut setup.download());
-    let (weights, config) = (fs::read(setup.cached(WEIGHTS)).unwrap(), fs::read(setup.cached("config.json")).unwrap());
+    let weights = fs::read(setup.cached(WEIGHTS)).unwrap();
+    let config = fs::read(setup.cached("config.json")).unwrap();
     for damaged in [weights.repeat(2), weights[..100].to_vec()] {
         fs::write(setup.cached(WEIGHTS), damaged).unwrap();
         assert_fails(setup.serve(NAME).env("HF_HUB_OFFLINE", "1"), "cannot replace the damaged model.safetensors");

@@ -228,7 +228,8 @@ impl Client {
         body["stream"] = true.into();
         let socket = node.open("POST", "/v1/completions", &body.to_string());
         let seen = Arc::new(Mutex::new(Seen::default()));
-        let (shared, reader) = (seen.clone(), BufReader::new(socket.try_clone().unwrap()));
+        let shared = seen.clone();
+        let reader = BufReader::new(socket.try_clone().unwrap());
         std::thread::spawn(move || {
             let end = read(reader, &shared);
             shared.lock().unwrap().end = Some(end);
@@ -272,7 +273,8 @@ impl Client {
 }
 
 fn read(reader: impl BufRead, seen: &Mutex<Seen>) -> Result<String, String> {
-    let (mut last, mut reason) = (None, None);
+    let mut last = None;
+    let mut reason = None;
     for line in reader.lines() {
         let line = line.map_err(|error| error.to_string())?;
         let Some(data) = line.strip_prefix("data: ") else { continue };

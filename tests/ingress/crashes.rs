@@ -78,7 +78,8 @@ fn disturbed(what: &str, disturb: impl FnOnce(&mut Node)) -> Cluster {
         assert_eq!(seen.logprobs, expected.logprobs, "{what}");
         longest = longest.max(seen.longest_wait);
     }
-    let (continued, lost) = (cluster.ingress.requests("continued"), cluster.ingress.requests("lost"));
+    let continued = cluster.ingress.requests("continued");
+    let lost = cluster.ingress.requests("lost");
     println!("{what}: {ran} of 4 requests ran there, {continued} continued, longest pause {longest:?}");
     assert_eq!((continued, lost), (ran, 0));
     let metrics = cluster.ingress.get("/metrics");
@@ -135,7 +136,8 @@ fn a_client_disconnect_cancels_the_request_on_the_runner() {
 
 #[test]
 fn a_completion_that_needs_the_memory_of_a_lost_lender_is_an_error() {
-    let (dir, cluster) = (tempfile::tempdir().unwrap(), name());
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = name();
     model(dir.path());
     let node = Node::start(dir.path(), &cluster, 64, None, &[]);
     let body = |prompt: usize| json!({"prompt": vec![5; prompt], "max_tokens": 20, "ignore_eos": true});

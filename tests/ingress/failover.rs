@@ -22,10 +22,12 @@ const FULL: Rejected = Rejected::Overloaded { waiting: 7 };
 
 /// An ingress with a busy engine, and this many scripted runners.
 fn cluster(runners: u64, script: impl Fn(Incoming, &Mesh) + Clone + Send + 'static) -> (Server, Arc<Engine>) {
-    let (mesh, engine) = (Mesh::default(), Engine::busy());
+    let mesh = Mesh::default();
+    let engine = Engine::busy();
     let ingress = mesh.server(1, engine.model(), |state| state);
     for id in 2..2 + runners {
-        let (script, shared) = (script.clone(), mesh.clone());
+        let script = script.clone();
+        let shared = mesh.clone();
         mesh.runner(id, move |incoming| script(incoming, &shared));
     }
     mesh.introduce(&ingress);
@@ -185,7 +187,8 @@ fn a_request_survives_repeated_runner_failures_with_one_seed() {
 
 #[test]
 fn nodes_that_decline_are_skipped() {
-    let (mesh, engine) = (Mesh::default(), Engine::busy());
+    let mesh = Mesh::default();
+    let engine = Engine::busy();
     let ingress = mesh.server(1, engine.model(), |state| state);
     mesh.listener(2, |mut socket| _ = socket.write_all(b"HTTP/1.1 503 Service Unavailable\r\n\r\n"));
     mesh.listener(3, |mut socket| _ = socket.write_all(&[b'x'; 20_000]));

@@ -27,7 +27,8 @@ fn resident_models_answer_as_they_do_alone_and_only_a_further_one_swaps() {
     }
     assert_eq!((loads(&node), counted(&front, "cluster_members")), (2, 1));
     // `b` has had fewer requests.
-    let (first, running) = (resident(&node, "a")["instance"].take(), node.stream(request("a", 60_000)));
+    let first = resident(&node, "a")["instance"].take();
+    let running = node.stream(request("a", 60_000));
     running.wait_for_events(2);
     assert_eq!(logprobs(&front, "c"), case.expected("c"));
     assert_eq!((listed(&node), loads(&node)), ("a* b c*".into(), 3));
@@ -37,7 +38,8 @@ fn resident_models_answer_as_they_do_alone_and_only_a_further_one_swaps() {
 #[test]
 fn each_resident_model_is_shown_with_its_memory() {
     let case = Case::new();
-    let (node, single) = (case.node("ac", None, &TWO), Case::new().node("ac", None, &[]));
+    let node = case.node("ac", None, &TWO);
+    let single = Case::new().node("ac", None, &[]);
     complete(&node, "c");
     let bytes = ["a", "c"].map(|model| resident(&node, model)["kv_bytes"].as_u64().unwrap());
     assert!(bytes[0] > bytes[1] && bytes[1] > 0 && resident(&node, "a")["weight_bytes"].as_u64() > Some(0));
@@ -56,7 +58,8 @@ fn each_resident_model_is_shown_with_its_memory() {
 #[test]
 fn a_model_uses_the_pool_of_a_quiet_neighbor_and_gives_it_back() {
     let case = Case::new();
-    let (a, b) = (case.path("a"), case.path("b"));
+    let a = case.path("a");
+    let b = case.path("b");
     let node = Node::serve(&case.1, None, &[&[&*a, &*b, "--kv-tokens", "96"], &EXACT[..], &TWO].concat());
     for model in ["a", "b", "a"] {
         assert_close(&logprobs(&node, model), &case.expected(model), model);

@@ -81,7 +81,8 @@ fn sighup_adds_changes_and_removes_models_and_a_bad_list_changes_nothing() {
     for ranks in ["1", "2"] {
         let config = case.config("models: [DIRa, DIRb]");
         let node = Node::serve(&case.1, None, &[&EXACT[..], &["--config", &config, "-tp", ranks]].concat());
-        let (front, expected) = (case.front(&node, "a* b"), logprobs(&node, "b"));
+        let front = case.front(&node, "a* b");
+        let expected = logprobs(&node, "b");
         let relist = |list: &str, message: &str| {
             case.config(list);
             node.signal(Signal::HUP);
@@ -108,7 +109,8 @@ fn sighup_adds_changes_and_removes_models_and_a_bad_list_changes_nothing() {
 #[test]
 fn files_that_do_not_respond_hold_up_no_other_model() {
     let case = Case::new();
-    let (node, config) = (case.node("abc", None, &[]), case.path("b/config.json"));
+    let node = case.node("abc", None, &[]);
+    let config = case.path("b/config.json");
     let text = std::fs::read(&config).unwrap();
     std::fs::remove_file(&config).unwrap();
     mkfifoat(CWD, &config, Mode::RWXU).unwrap();
@@ -315,7 +317,8 @@ fn a_trainer_pauses_asks_and_updates_while_the_nodes_sleep() {
     case.write("new/a", json!({}));
     let options = ["--enable-sleep-mode", "--enable-training-api"];
     let node = case.node("a", None, &options);
-    let (awake, old) = (case.node("a", Some(&node), &options), logprobs(&node, "a"));
+    let awake = case.node("a", Some(&node), &options);
+    let old = logprobs(&node, "a");
     let info = get(&node, "/server_info?config_format=json");
     call(&node, "/sleep", json!({}));
     assert_eq!(get(&node, "/server_info?config_format=json"), info);
@@ -350,7 +353,8 @@ fn a_lender_with_only_its_weights_is_still_away_and_an_isolated_one_never_is() {
     let case = Case::new();
     let options = ["--enable-sleep-mode", "--enable-training-api"];
     // An instance with several ranks lends only in its own KV shape, and only to a debtor that is divided alike.
-    let (isolated, ranks) = (&["--isolate-model"][..], &["-tp", "2"][..]);
+    let isolated = &["--isolate-model"][..];
+    let ranks = &["-tp", "2"][..];
     let none = &[][..];
     for (model, more, debtor_options, status_code) in [
         ("b", none, none, 503),
@@ -403,7 +407,8 @@ fn a_node_with_keys_takes_no_update_and_no_clearing_from_a_peer_without_them() {
     for option in [["--api-key", KEY], ["--api-key-file", &keys]] {
         let keyed = case.node("a", None, &[&option[..], &["--enable-training-api"]].concat());
         let ask = || post_as(KEY, &keyed, "/v1/completions", &request("a", 6));
-        let (before, keyless) = (ask(), case.node("a", Some(&keyed), &["--enable-training-api"]));
+        let before = ask();
+        let keyless = case.node("a", Some(&keyed), &["--enable-training-api"]);
         call(&keyless, "/update_weights", json!({"weight_dir": case.path("new/a")}));
         assert_eq!(call(&keyless, "/cache/clear", json!({}))["pending"], json!([keyed.instance]));
         until("the warning", || keyed.log().contains("this node keeps its cache"));

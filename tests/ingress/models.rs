@@ -77,7 +77,8 @@ fn essence(value: Value) -> Value {
 }
 
 fn send(node: &Node, (method, route): (&str, &str), key: &str, body: &Value) -> BufReader<TcpStream> {
-    let (mut socket, body) = (TcpStream::connect(&node.http).unwrap(), body.to_string());
+    let mut socket = TcpStream::connect(&node.http).unwrap();
+    let body = body.to_string();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(socket, "{method} {route} HTTP/1.0\r\nx-api-key: {key}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();
@@ -145,8 +146,8 @@ fn a_stored_response_is_found_at_whichever_node_has_it() {
     let front = case.front(&first, 2, &[]);
     for node in [&front, &first, &second] {
         let id = node.post_to("/v1/responses", &without_prompt(request("small", 16))).1["id"].take();
-        let (route, mut next) =
-            (format!("/v1/responses/{}", id.as_str().unwrap()), without_prompt(request("small", 16)));
+        let route = format!("/v1/responses/{}", id.as_str().unwrap());
+        let mut next = without_prompt(request("small", 16));
         next["previous_response_id"] = id;
         assert_eq!(front.post_to("/v1/responses", &next).0, 200);
         let statuses = ["GET", "DELETE", "GET"].map(|method| call(&front, (method, &route), "", &json!({})).0);
@@ -158,7 +159,8 @@ fn a_stored_response_is_found_at_whichever_node_has_it() {
 fn another_models_adapters_are_served_as_soon_as_they_are_loaded() {
     let case = Case::new();
     let runner = case.runner("small", None, &["--enable-lora"]);
-    let (replica, front) = (case.runner("small", Some(&runner), &["--enable-lora"]), case.front(&runner, 2, &[]));
+    let replica = case.runner("small", Some(&runner), &["--enable-lora"]);
+    let front = case.front(&runner, 2, &[]);
     assert_eq!(names(&front.get("/v1/models")), ["small"]);
     load(&runner, "tuned", &path(LLAMA, "a"));
     assert_eq!(essence(front.post(&request("tuned", 8)).1), essence(runner.post(&request("tuned", 8)).1));
@@ -178,8 +180,8 @@ fn a_front_opens_no_model_to_a_client_that_its_runner_would_refuse() {
         write_private(case.0.path().join(name), keys);
         case.0.path().join(name).display().to_string()
     };
-    let (of_runner, of_front) =
-        (file("of-runner", &[BOTH, RUNNER].join("\n")), file("of-front", &[BOTH, FRONT].join("\n")));
+    let of_runner = file("of-runner", &[BOTH, RUNNER].join("\n"));
+    let of_front = file("of-front", &[BOTH, FRONT].join("\n"));
     let runner = case.runner("small", None, &["--api-key-file", &of_runner]);
     let status = |node: &Node, key: &str| call(node, ("POST", "/v1/completions"), key, &request("small", 1)).0;
     let front = case.front(&runner, 1, &["--api-key-file", &of_front]);
@@ -260,8 +262,8 @@ fn a_continued_response_keeps_its_ids_and_its_numbering() {
     let (seen, survivor, _case) = interrupted("/v1/responses", &body, Signal::KILL);
     assert!(seen.iter().enumerate().all(|(index, event)| event["sequence_number"] == index));
     assert_eq!(seen.last().unwrap()["response"]["usage"]["output_tokens"], TOKENS);
-    let (response, deltas) =
-        (&seen.last().unwrap()["response"], seen.iter().filter(|event| event["delta"].is_string()));
+    let response = &seen.last().unwrap()["response"];
+    let deltas = seen.iter().filter(|event| event["delta"].is_string());
     assert!(deltas.clone().all(|event| event["item_id"] == response["output"][0]["id"]));
     let text: String = deltas.map(|event| event["delta"].as_str().unwrap()).collect();
     assert_eq!(

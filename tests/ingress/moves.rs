@@ -87,7 +87,8 @@ fn the_choices_of_a_request_spread_over_the_instances_and_their_latencies_count_
     let case = Case::new();
     let first = case.node("a", None, &["--max-sequences", "1"]);
     let second = case.node("a", Some(&first), &["--max-sequences", "1"]);
-    let (front, mut body) = (case.front(&first, "a*"), request("a", 300));
+    let front = case.front(&first, "a*");
+    let mut body = request("a", 300);
     until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
     (body["n"], body["stop"]) = (12.into(), json!(["never"]));
     let choices = front.post(&body).1["choices"].take();

@@ -30,7 +30,8 @@ fn an_adapter_cannot_take_the_name_of_a_model_or_of_another_models_adapter() {
 
 #[test]
 fn a_choice_that_moves_before_its_start_outlives_its_adapter() {
-    let (case, options) = (Case::new(), ["--enable-lora", "--max-sequences", "1"]);
+    let case = Case::new();
+    let options = ["--enable-lora", "--max-sequences", "1"];
     let first = case.node("a", None, &options);
     assert_eq!(first.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
     let blocker = first.stream(request("a", 60_000));
@@ -41,7 +42,8 @@ fn a_choice_that_moves_before_its_start_outlives_its_adapter() {
     let front = case.front(&first, "a* tuned*");
     until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
     let body = json!({"model": "tuned", "prompt": [vec![70; 3], vec![71; 300]], "max_tokens": 1});
-    let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
+    let mut socket = front.open("POST", "/v1/completions", &body.to_string());
+    let mut text = String::new();
     until("the queue", || short.requests("taken_in") == 1 && short.busy() == 0 && first.busy() == 2);
     let other = json!({"lora_name": "tuned", "lora_path": path(LLAMA, "b"), "load_inplace": true});
     assert_eq!(first.post_to("/v1/load_lora_adapter", &other).0, 200);
@@ -86,7 +88,8 @@ fn a_served_name_wins_over_a_path_and_a_moved_symlink_renames_nothing() {
         "models: [{model: DIRa, served-model-name: previous}, {model: DIRb, served-model-name: DIRa}, DIRcurrent]",
     );
     let node = Node::serve(&case.1, None, &[&EXACT[..], &["--config", &config]].concat());
-    let (of_a, of_b) = (logprobs(&node, "previous"), logprobs(&node, &case.path("a")));
+    let of_a = logprobs(&node, "previous");
+    let of_b = logprobs(&node, &case.path("a"));
     assert_ne!(of_a, of_b);
     std::fs::remove_file(case.path("current")).unwrap();
     std::os::unix::fs::symlink(case.path("b"), case.path("current")).unwrap();
@@ -168,8 +171,8 @@ fn a_request_that_is_refused_or_only_tokenizes_loads_nothing() {
     complete(&front, "gone");
     assert_eq!(node.post_to("/v1/unload_lora_adapter", &adapter("gone")).0, 200);
     complete(&front, "b");
-    let (chat, long) =
-        (json!({"model": "a", "messages": [{"role": "user", "content": "Hello"}]}), request("a", 1 << 20));
+    let chat = json!({"model": "a", "messages": [{"role": "user", "content": "Hello"}]});
+    let long = request("a", 1 << 20);
     for at in [&node, &front] {
         assert_error(at.post(&json!({"model": "a", "prompt": "x", "stream": "true"})), 400, "`stream`");
         assert_error(at.post(&json!(["model", "a"])), 400, "must be a JSON object");
@@ -200,7 +203,8 @@ fn a_stored_response_is_used_through_any_node_with_any_model_and_outlives_its_fr
         response
     };
     let first = respond(&case.front(&a, "a* b*"), "b", json!({}));
-    let (front, mut latest) = (case.front(&a, "a* b*"), first.clone());
+    let front = case.front(&a, "a* b*");
+    let mut latest = first.clone();
     for (node, model) in [(&a, "a"), (&front, "a"), (&b, "b"), (&a, "b")] {
         let next = respond(node, model, json!({"previous_response_id": latest["id"]}));
         assert!(next["usage"]["input_tokens"].as_u64() > latest["usage"]["input_tokens"].as_u64());
@@ -220,9 +224,11 @@ mod long {
         let case = Case::new();
         let node = case.node("a", None, &["--enable-lora"]);
         assert_eq!(node.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
-        let (front, mut body) = (case.front(&node, "a* tuned*"), request("tuned", 900));
+        let front = case.front(&node, "a* tuned*");
+        let mut body = request("tuned", 900);
         (body["n"], body["logprobs"], body["stream"]) = (32.into(), 20.into(), true.into());
-        let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
+        let mut socket = front.open("POST", "/v1/completions", &body.to_string());
+        let mut text = String::new();
         until("all choices to be held", || front.requests("held") == 32 && node.busy() == 0);
         assert_eq!(node.post_to("/v1/unload_lora_adapter", &adapter("tuned")).0, 200);
         socket.read_to_string(&mut text).unwrap();

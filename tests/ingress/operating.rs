@@ -22,7 +22,8 @@ fn text(bytes: Vec<u8>) -> String {
 fn a_check_finds_the_bad_line_of_a_key_file_without_showing_it() {
     let dir = tempfile::tempdir().unwrap();
     model(dir.path());
-    let (path, keys) = (dir.path().to_str().unwrap(), dir.path().join("keys").to_str().unwrap().to_owned());
+    let path = dir.path().to_str().unwrap();
+    let keys = dir.path().join("keys").to_str().unwrap().to_owned();
     let key = text(distkv(&["keygen", &keys, "--name", "A. O'Neil", "--rpm", "60"]).stdout);
     assert!(fs::read_to_string(&keys).unwrap().starts_with(&format!("{} name=", key.trim())));
     let check = |more: &[&str]| distkv(&[&["serve", path, "--check", "--api-key-file", &keys], more].concat());
@@ -54,14 +55,15 @@ fn a_stop_that_loses_usage_records_fails() {
 fn a_request_keeps_its_id_at_its_runner_and_a_restart_is_quiet() {
     let dir = tempfile::tempdir().unwrap();
     model(dir.path());
-    let (cluster, log) = (name(), dir.path().join("usage"));
+    let cluster = name();
+    let log = dir.path().join("usage");
     let ingress =
         Node::serve(&cluster, None, &["--no-model", "--kv-memory", "1MiB", "--usage-log", log.to_str().unwrap()]);
     let start = || Node::start(dir.path(), &cluster, 256, Some(&ingress), &["--log", "info,distkv_node=debug"]);
     let mut runner = start();
     ingress.wait_for_peers(1);
-    let (body, mut socket) =
-        (json!({"prompt": [1, 2], "max_tokens": 3}).to_string(), TcpStream::connect(&ingress.http).unwrap());
+    let body = json!({"prompt": [1, 2], "max_tokens": 3}).to_string();
+    let mut socket = TcpStream::connect(&ingress.http).unwrap();
     write!(
         socket,
         "POST /v1/completions HTTP/1.0\r\nX-Request-Id: mine-7\r\nContent-Length: {}\r\n\r\n{body}",
@@ -91,17 +93,15 @@ fn a_request_keeps_its_id_at_its_runner_and_a_restart_is_quiet() {
 fn a_node_states_the_context_that_it_can_hold_and_caps_the_output() {
     let dir = tempfile::tempdir().unwrap();
     model(dir.path());
-    let (cluster, options) = (
-        name(),
-        [
-            "--max-waiting",
-            "2",
-            "--chat-template",
-            "{{ messages[0].content }}",
-            "--override-generation-config",
-            r#"{"max_new_tokens": 3}"#,
-        ],
-    );
+    let cluster = name();
+    let options = [
+        "--max-waiting",
+        "2",
+        "--chat-template",
+        "{{ messages[0].content }}",
+        "--override-generation-config",
+        r#"{"max_new_tokens": 3}"#,
+    ];
     let node = Node::start(dir.path(), &cluster, 256, None, &options);
     let context = |node: &Node| {
         serde_json::from_str::<Value>(&node.get("/v1/models")).unwrap()["data"][0]["max_model_len"].take()

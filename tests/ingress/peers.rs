@@ -33,7 +33,8 @@ impl Pair {
     }
 
     fn with(is_manual: bool, configure: impl Fn(usize, distkv_node::Node) -> distkv_node::Node) -> Self {
-        let (mesh, engines) = (Mesh::default(), [Engine::busy(), Engine { is_manual, ..Engine::default() }.into()]);
+        let mesh = Mesh::default();
+        let engines = [Engine::busy(), Engine { is_manual, ..Engine::default() }.into()];
         let servers = [0, 1].map(|at| mesh.server(1 + at as u64, engines[at].model(), |state| configure(at, state)));
         mesh.introduce(&servers[0]);
         Self { mesh, servers, engines }
@@ -51,7 +52,8 @@ impl Pair {
 #[test]
 fn a_link_needs_the_key_the_right_node_and_valid_messages() {
     let pair = Pair::new(false);
-    let (runner, runtime) = (&pair.servers[1], runtime());
+    let runner = &pair.servers[1];
+    let runtime = runtime();
     let connect = |key, to| {
         let hello = ChannelHello { from: NodeId(1), to: NodeId(to), purpose: ChannelPurpose::Link };
         runtime.block_on(channel::connect(&runner.address.to_string(), &key, hello))
@@ -74,7 +76,8 @@ fn a_link_needs_the_key_the_right_node_and_valid_messages() {
 #[test]
 fn a_request_runs_at_a_peer_as_it_would_at_home_unless_the_peer_cannot_take_it() {
     let pair = Pair::new(false);
-    let ([ingress, runner], mut long) = (&pair.servers, body());
+    let [ingress, runner] = &pair.servers;
+    let mut long = body();
     long["prompt"] = Value::from_iter((0..50_000).map(token));
     assert_eq!(complete(ingress, &long), undisturbed(&long));
     assert_eq!((pair.submissions(), count(ingress, "placed_elsewhere"), count(runner, "taken_in")), ([0, 1], 1, 1));
@@ -84,7 +87,8 @@ fn a_request_runs_at_a_peer_as_it_would_at_home_unless_the_peer_cannot_take_it()
     let [here, there] = pair.engines.each_ref().map(|engine| engine.requests().pop().unwrap());
     assert_eq!((here.salt, here.flow, here.flow.priority), (there.salt, there.flow, -2));
 
-    let (mesh, engines) = (Mesh::default(), [Engine::busy(), Arc::default()]);
+    let mesh = Mesh::default();
+    let engines = [Engine::busy(), Arc::default()];
     let ingress = mesh.server(1, engines[0].model(), |state| state);
     let _shorter = mesh.server(2, Model { max_len: 40, ..engines[1].model() }, |state| state);
     mesh.introduce(&ingress);
@@ -117,7 +121,8 @@ fn a_runner_applies_its_own_keys_and_its_own_isolation() {
 #[test]
 fn the_runner_sends_heartbeats_while_a_request_is_computed() {
     let pair = Pair::new(true);
-    let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+    let socket = pair.open(&body());
+    let submission = pair.engines[1].submission(0);
     let mut outputs = outputs(&submission.request).into_iter();
     submission.outputs.send(outputs.next().unwrap()).unwrap();
     std::thread::sleep(HEARTBEAT_TIMEOUT + Duration::from_millis(500));
@@ -139,7 +144,8 @@ fn a_request_leaves_a_runner_that_is_alive_but_never_starts_it() {
 fn the_runner_cancels_when_the_client_disconnects_or_the_ingress_is_partitioned() {
     for is_partitioned in [false, true] {
         let pair = Pair::new(true);
-        let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+        let socket = pair.open(&body());
+        let submission = pair.engines[1].submission(0);
         submission.outputs.send(EngineOutput::Started { cached_tokens: 0 }).unwrap();
         assert!(!submission.cancelled.load(Ordering::Acquire));
         // The connection stays open, as it would in a network partition.
@@ -156,7 +162,8 @@ fn the_runner_cancels_when_the_client_disconnects_or_the_ingress_is_partitioned(
 #[test]
 fn a_draining_runner_hands_its_requests_back() {
     let mut pair = Pair::new(true);
-    let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+    let socket = pair.open(&body());
+    let submission = pair.engines[1].submission(0);
     outputs(&submission.request).into_iter().take(7).for_each(|output| submission.outputs.send(output).unwrap());
     pair.servers[1].shut_down();
     assert_eq!(HttpResponse::read(socket).json()["choices"], undisturbed(&body()));
@@ -171,8 +178,8 @@ fn a_stream_that_is_not_read_leaves_its_engine_and_is_resumed_without_a_gap() {
     let engine = Arc::new(Engine { is_manual: true, ..Engine::default() });
     let server = Server::start(engine.model());
     let body = json!({"prompt": "a", "max_tokens": TOKENS, "logprobs": 1, "stream": true});
-    let (socket, first) =
-        (server.open("POST", "/v1/completions", &[], body.to_string().as_bytes()), engine.submission(0));
+    let socket = server.open("POST", "/v1/completions", &[], body.to_string().as_bytes());
+    let first = engine.submission(0);
     let mut all = outputs(&first.request);
     all.truncate(TOKENS - 10);
     all.into_iter().for_each(|output| _ = first.outputs.send(output));
@@ -196,15 +203,16 @@ fn a_stream_that_is_not_read_leaves_its_engine_and_is_resumed_without_a_gap() {
 
 #[test]
 fn a_stream_that_no_engine_has_accepted_yet_gets_comments_and_then_its_error_as_an_event() {
-    let (mesh, engine) = (Mesh::default(), Engine::busy());
+    let mesh = Mesh::default();
+    let engine = Engine::busy();
     let ingress =
         mesh.server(1, engine.model(), |state| ServerState::new(state).with_keep_alive(Duration::from_millis(10)));
     mesh.runner(2, |mut runner| while runner.receive().is_some() {});
     mesh.introduce(&ingress);
     *engine.refuses.lock().unwrap() = Some(Rejected::Overloaded { waiting: 3 });
     let body = json!({"max_tokens": 9, "stream": true, "messages": [{"role": "user", "content": "a"}]});
-    let (mut reader, mut text) =
-        (BufReader::new(ingress.open("POST", "/v1/messages", &[], body.to_string().as_bytes())), String::new());
+    let mut reader = BufReader::new(ingress.open("POST", "/v1/messages", &[], body.to_string().as_bytes()));
+    let mut text = String::new();
     assert_eq!(read_head(&mut reader).0, 200);
     reader.read_to_string(&mut text).unwrap();
     let (waiting, error) = text.split_once("event: error").unwrap_or_else(|| panic!("{text}"));

@@ -71,7 +71,8 @@ fn excess_requests_are_forwarded_instead_of_rejected() {
     let few = ["--max-sequences", "1", "--max-waiting", "1"];
     let codes = |node: &Node| {
         let ask = |i| {
-            let (node, body) = (node, json!({"prompt": prompt(i, 40), "max_tokens": 300, "ignore_eos": true}));
+            let node = node;
+            let body = json!({"prompt": prompt(i, 40), "max_tokens": 300, "ignore_eos": true});
             move || node.post(&body).0
         };
         thread::scope(|scope| {
@@ -113,7 +114,8 @@ fn a_node_with_another_api_key_is_offered_no_requests() {
 
 #[test]
 fn requests_are_not_forwarded_to_another_model() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     model(dir.path());
     model(other.path());
     let config = std::fs::read_to_string(other.path().join("config.json")).unwrap();

@@ -128,7 +128,9 @@ const POOL: u32 = 100_000;
 
 fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
     let (host, location, rank, layout, control, creditor, cache, http, updates) = Default::default();
-    let (role, model, peers) = (Role::Engine, Some(WEIGHTS), Some(address.to_string()));
+    let role = Role::Engine;
+    let model = Some(WEIGHTS);
+    let peers = Some(address.to_string());
     Row {
         instance: InstanceId(instance),
         stamp: Default::default(),
@@ -172,7 +174,8 @@ struct Members {
 
 impl Mesh {
     fn change<T>(&self, change: impl FnOnce(&mut Members) -> T) -> T {
-        let (mut members, mut ledger) = (self.0.lock().unwrap(), Ledger::default());
+        let mut members = self.0.lock().unwrap();
+        let mut ledger = Ledger::default();
         let result = change(&mut members);
         for (id, address) in &members.addresses {
             members.listings.get(id).into_iter().for_each(|listing| _ = ledger.merge(row(*id, *address, *listing)));
@@ -187,7 +190,8 @@ impl Mesh {
         model: Model,
         configure: impl FnOnce(distkv_node::Node) -> S,
     ) -> Server {
-        let (directory, mesh) = (Directory::new(InstanceId(id)), self.clone());
+        let directory = Directory::new(InstanceId(id));
+        let mesh = self.clone();
         self.change(|members| members.directories.push(directory.clone()));
         let publish = Box::new(move |listing| mesh.change(|members| _ = members.listings.insert(id, listing)));
         let member = Membership {
@@ -249,7 +253,8 @@ impl Incoming {
         let lines = BufReader::new(&socket).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
         let header =
             lines.filter_map(|line| Some(line.strip_prefix(HANDSHAKE_HEADER)?[2..].to_owned())).last().unwrap();
-        let ((keys, header), runtime) = (ChannelKeys::answer(header.as_bytes(), &KEY).unwrap(), runtime());
+        let (keys, header) = ChannelKeys::answer(header.as_bytes(), &KEY).unwrap();
+        let runtime = runtime();
         write!(socket, "HTTP/1.1 101 OK\r\n{HANDSHAKE_HEADER}: {header}\r\n\r\n").unwrap();
         socket.set_nonblocking(true).unwrap();
         let (channel, first) = runtime.block_on(async {
@@ -276,7 +281,8 @@ impl Incoming {
 
     /// The correct replies, without the last.
     pub fn replies(&self) -> Vec<OfferReply<Detail>> {
-        let (first, length) = (self.offer.resume.len(), self.offer.request.prompt.len());
+        let first = self.offer.resume.len();
+        let length = self.offer.request.prompt.len();
         let of_prompt = Detail::PromptLogprobs { offset: 0, logprobs: (1..length).map(logprobs).collect() };
         let opening = [message::RunnerOutput::Started { cached_tokens: 0 }, message::RunnerOutput::Detail(of_prompt)];
         let opening = opening.map(|output| OfferReply::Output { position: first as u32, output });

@@ -152,7 +152,8 @@ fn a_swap_waits_for_a_running_request_and_shows_who_waits() {
     let mut node = case.node("ab", None, &["--drain-seconds", "0"]);
     let running = node.stream(request("a", 60_000));
     running.wait_for_events(1);
-    let (waiting, canceled) = (node.stream(request("b", 4)), node.stream(request("b", 4)));
+    let waiting = node.stream(request("b", 4));
+    let canceled = node.stream(request("b", 4));
     until("the waits", || status(&node).matches("the load of `b`, once `a` has finished").count() == 2);
     canceled.disconnect();
     until("the cancellation", || node.get("/metrics").contains("model_requests_waiting{model_name=\"b\"} 1"));
@@ -172,7 +173,8 @@ fn a_client_that_does_not_read_its_stream_cannot_keep_a_model_resident() {
     let node = case.node("ab", None, &["--drain-seconds", "1"]);
     let mut body = request("a", 4000);
     (body["stream"], body["logprobs"], body["n"]) = (true.into(), 20.into(), 8.into());
-    let (mut socket, body) = (TcpStream::connect(&node.http).unwrap(), body.to_string());
+    let mut socket = TcpStream::connect(&node.http).unwrap();
+    let body = body.to_string();
     write!(socket, "POST /v1/completions HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     until("the request to run", || node.busy() > 0);
     complete(&node, "b");
@@ -210,7 +212,8 @@ fn each_model_has_its_own_options_and_a_wrong_list_is_refused_at_the_start() {
     assert_error(node.post(&request("short", 1)), 400, "maximum context length is 64");
     assert_ne!(logprobs(&node, "tuned"), logprobs(&node, "a"));
     assert_error(node.post_to("/v1/load_lora_adapter", &json!({})), 404, "it exists with --enable-lora");
-    let (a, b) = (case.path("a"), case.path("b"));
+    let a = case.path("a");
+    let b = case.path("b");
     for (args, error) in [
         (&[&*a, &*a][..], "two models are named `a`"),
         (&[&a, &case.path("typo")], "typo"),
@@ -346,7 +349,8 @@ fn a_gpu_is_freed_entirely_and_its_host_tier_keeps_the_cache() {
     command.env("DISTKV_GPU_SELF_TEST", "off").env("FAKE_CUDA_TRACE", "1");
     let options =
         "--device cuda:0 --kv-tokens 512 --host-kv-memory 8MiB --chunk-tokens 64 --max-sequences 2 --enable-sleep-mode";
-    let (a, b) = (case.path("a"), case.path("b"));
+    let a = case.path("a");
+    let b = case.path("b");
     let node =
         Node::serve_with(command, &case.1, None, &Vec::from_iter([&*a, &*b].into_iter().chain(options.split(' '))));
     assert_eq!(["a", "b", "a"].map(|model| cached_tokens(&node, model)), [0, 0, 96]);

@@ -40,7 +40,8 @@ impl Case {
     pub fn disk_hits(&self, disk: &Path, layout: &[&str]) -> u64 {
         let args = [layout, &["--kv-disk", disk.to_str().unwrap()]].concat();
         let mut node = engine(self.dir.path(), &name(), 8192, None, &args);
-        let (cached, from_disk) = (self.check(&node), hits(&node, "disk"));
+        let cached = self.check(&node);
+        let from_disk = hits(&node, "disk");
         node.signal(Signal::TERM);
         assert!(node.wait_for_exit().success() && !node.log().contains("WARN"), "{}", node.log());
         assert_eq!(cached, from_disk);
@@ -68,7 +69,8 @@ fn layouts_share_cached_blocks_only_if_these_are_laid_out_alike() {
     let [tensor, stages, _] = &LAYOUTS;
     // The stages of a hybrid model each pack their own recurrent state.
     for (model_name, is_shared) in [("qwen3", true), ("qwen3-next", false)] {
-        let (case, disk) = (Case::new(model_name), tempfile::tempdir().unwrap());
+        let case = Case::new(model_name);
+        let disk = tempfile::tempdir().unwrap();
         assert_eq!(case.disk_hits(disk.path(), stages), 0);
         assert_eq!(case.disk_hits(disk.path(), &[]) > 0, is_shared, "{model_name}");
         assert_eq!(case.disk_hits(disk.path(), tensor), 0, "{model_name}");

@@ -37,14 +37,16 @@ fn divided_tokens_are_borrowed_from_a_lender_and_from_ranks() {
 #[test]
 fn a_hybrid_model_borrows_and_continues_from_a_checkpoint_on_the_disk() {
     matches_with_a_creditor("qwen3-next", &[(DIVIDED, None)]);
-    let (case, disk) = (Case::new("qwen3-next"), tempfile::tempdir().unwrap());
+    let case = Case::new("qwen3-next");
+    let disk = tempfile::tempdir().unwrap();
     assert_eq!(case.disk_hits(disk.path(), DIVIDED), 0);
     assert!(case.disk_hits(disk.path(), DIVIDED) >= 128);
 }
 
 #[test]
 fn the_disk_cache_keeps_each_layout_apart() {
-    let (case, disk) = (Case::new(MODEL), tempfile::tempdir().unwrap());
+    let case = Case::new(MODEL);
+    let disk = tempfile::tempdir().unwrap();
     for layout in crate::common::variants(&[&["-tp", "4"], DIVIDED], &[EIGHT, &["-tp", "8", "-dcp", "2"]]) {
         assert_eq!(case.disk_hits(disk.path(), layout), 0, "{layout:?}");
         assert!(case.disk_hits(disk.path(), layout) >= 192, "{layout:?}");
@@ -53,7 +55,8 @@ fn the_disk_cache_keeps_each_layout_apart() {
 
 #[test]
 fn an_instance_with_undivided_tokens_lends_nothing_of_another_shape() {
-    let (case, cluster) = (Case::new(MODEL), name());
+    let case = Case::new(MODEL);
+    let cluster = name();
     let other = engine(case.dir.path(), &cluster, 4096, None, &["-tp", "4"]);
     let lender = Node::serve(&cluster, Some(&other), &["--no-model", "--kv-memory", "32MiB"]);
     let debtor = engine(case.dir.path(), &cluster, OWN_TOKENS, Some(&lender), DIVIDED);
@@ -72,7 +75,8 @@ fn with_memory(model: &TempDir, layout: &[&str]) -> (u64, String) {
 #[test]
 fn the_same_memory_holds_as_many_more_tokens_as_the_node_has_said() {
     let (_, dir) = golden(MODEL);
-    let ((replicated, advice), (divided, log)) = (with_memory(&dir, &["-tp", "8"]), with_memory(&dir, EIGHT));
+    let (replicated, advice) = with_memory(&dir, &["-tp", "8"]);
+    let (divided, log) = with_memory(&dir, EIGHT);
     assert_eq!(divided, 4 * replicated);
     let expected = format!(
         "--decode-context-parallel-size 4, the memory that holds {replicated} tokens would hold {} more",
@@ -101,7 +105,8 @@ fn a_size_that_gains_nothing_is_refused() {
 /// What `distkv bench model` reports for a decode step of two rows on one of 8 ranks, in bytes.
 fn traffic(shape: &str, layers: usize) -> f64 {
     // The collectives depend on neither the feed-forward blocks nor the vocabulary.
-    let (mut config, dir) = (distkv_model::synth::shape(shape).unwrap(), tempfile::tempdir().unwrap());
+    let mut config = distkv_model::synth::shape(shape).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let changes = json!({"num_hidden_layers": layers, "intermediate_size": 256, "vocab_size": 256});
     config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     distkv_model::synth::synth_hollow_to(dir.path(), &config, None).unwrap();
@@ -121,7 +126,11 @@ mod long {
     /// sparse attention, its selections.
     #[test]
     fn deepseek_sends_little_more_than_its_layout_needs() {
-        let (residual, queries, lse, values, selection) = (7168.0, 128.0 * 192.0, 128.0, 128.0 * 128.0, 2.0 * 2048.0);
+        let residual = 7168.0;
+        let queries = 128.0 * 192.0;
+        let lse = 128.0;
+        let values = 128.0 * 128.0;
+        let selection = 2.0 * 2048.0;
         for (shape, selections) in [("deepseek-v3", 0.0), ("deepseek-v3.2", 7.0 * selection)] {
             // The embedding and two blocks are all-reduced. CPUs send f32.
             let least = 2.0 * 4.0 * (7.0 / 8.0 * (3.0 * 2.0 * residual + queries + lse + values) + selections);

@@ -19,7 +19,9 @@ pub fn free_port() -> u16 {
 
 #[test]
 fn two_commands_form_one_instance_and_end_together() {
-    let ((model, dir), cluster, port) = (golden("qwen3"), name(), free_port());
+    let (model, dir) = golden("qwen3");
+    let cluster = name();
+    let port = free_port();
     let expected = complete(&Node::start(dir.path(), &name(), 1024, None, &[]), &model.prompt, 8).1;
     let host = |index: usize| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));

@@ -45,7 +45,8 @@ impl Model {
         if self.is_on_gpu {
             command.env("LD_LIBRARY_PATH", libraries(&[]));
         }
-        let (path, tokens) = (self.dir.path().to_str().unwrap(), tokens.to_string());
+        let path = self.dir.path().to_str().unwrap();
+        let tokens = tokens.to_string();
         let common = ["--model", path, "--served-model-name", self.name, "--kv-tokens", &tokens, "--math", "exact"];
         // Nodes that differ only in their KV type are replicas, and would run each other's requests.
         let placed = ["--chunk-tokens", "48", "--place", "local"];
@@ -73,7 +74,8 @@ fn assert_all_borrow(cluster: &str, creditor: &Node, debtors: &[Model], mean_err
     std::thread::scope(|scope| {
         for (model, node) in debtors.iter().zip(&nodes) {
             scope.spawn(move || {
-                let (found, expected) = (model.scores(node), model.scores(&model.node(&name(), 512, None)));
+                let found = model.scores(node);
+                let expected = model.scores(&model.node(&name(), 512, None));
                 let errors = found.iter().zip(&expected).map(|(found, expected)| (found - expected).abs());
                 let error = errors.sum::<f64>() / found.len() as f64;
                 assert!(error <= mean_error, "{}: a mean error of {error}", model.name);
@@ -93,7 +95,8 @@ fn debtors(models: &[(&'static str, &'static str)]) -> Vec<Model> {
 #[test]
 fn an_engine_holds_dense_latent_sparse_and_hybrid_models_at_once() {
     for fabric in ["shm", "tcp"] {
-        let (owner, cluster) = (Model::new("qwen3", "f32").with(&["--fabric", fabric]), name());
+        let owner = Model::new("qwen3", "f32").with(&["--fabric", fabric]);
+        let cluster = name();
         let creditor = owner.node(&cluster, 32_768, None);
         let before = complete(&creditor, &owner.prompt, 8);
         let mut guests = debtors(&["gemma3", "deepseek-v3", "deepseek-v3.2", "qwen3.5"].map(|name| (name, "f32")));
@@ -118,7 +121,8 @@ fn a_memory_only_node_holds_all_kv_types_and_block_sizes_at_once() {
 
 #[test]
 fn a_gpu_checks_each_other_shape_before_it_attends_to_it() {
-    let (owner, cluster) = (Model::new("qwen3", "bf16").on_gpu(), name());
+    let owner = Model::new("qwen3", "bf16").on_gpu();
+    let cluster = name();
     let creditor = owner.node(&cluster, 8192, None);
     let guests = debtors(&[("gemma3", "f16"), ("llama3-scaled-tied", "fp8"), ("deepseek-v3", "bf16")]);
     assert_all_borrow(&cluster, &creditor, &guests, 0.05);
@@ -132,7 +136,8 @@ fn a_gpu_checks_each_other_shape_before_it_attends_to_it() {
 
 #[test]
 fn a_memory_only_node_caches_the_conversations_of_several_models() {
-    let (cluster, models) = (name(), debtors(&[("qwen3", "f32"), ("deepseek-v3", "f32")]));
+    let cluster = name();
+    let models = debtors(&[("qwen3", "f32"), ("deepseek-v3", "f32")]);
     let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
     let mut nodes = Vec::from_iter(models.iter().map(|model| model.node(&cluster, 1024, Some(&lender))));
     let first = Vec::from_iter(models.iter().zip(&nodes).map(|(model, node)| complete(node, &model.prompt, 4)));
@@ -152,7 +157,8 @@ fn status_counts_for_each_model_the_memory_that_it_can_use() {
     let cases =
         [("deepseek-v3", 160, &[][..]), ("deepseek-v3", 160, &["--isolate-model"]), ("deepseek-v3.2", 4096, &[])];
     for (model, tokens, isolation) in cases {
-        let (small, cluster) = (Model::new(model, "f32"), name());
+        let small = Model::new(model, "f32");
+        let cluster = name();
         let large = Model::new("qwen3", "f32").with(isolation).node(&cluster, tokens, None);
         let node = small.node(&cluster, OWN_TOKENS, Some(&large));
         let row = own_row(&node);

@@ -36,7 +36,8 @@ pub fn matches_one_device(model_name: &str, pairs: &[(&[&str], Option<&[&str]>)]
     };
     let expected = run(&engine(dir.path(), &name(), 8192, None, &[]));
     for (layout, creditor_layout) in pairs {
-        let (cluster, what) = (name(), format!("{model_name} {layout:?} from {creditor_layout:?}"));
+        let cluster = name();
+        let what = format!("{model_name} {layout:?} from {creditor_layout:?}");
         let creditor = match creditor_layout {
             Some(layout) => engine(dir.path(), &cluster, 4096, None, layout),
             None => Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]),
@@ -54,7 +55,9 @@ pub fn matches_one_device(model_name: &str, pairs: &[(&[&str], Option<&[&str]>)]
 
 #[test]
 fn a_creditor_that_only_a_follower_cannot_reach_is_given_up() {
-    let (dir, cluster, options) = (llama(), name(), ["-tp", "2", "--fabric", "shm"]);
+    let dir = llama();
+    let cluster = name();
+    let options = ["-tp", "2", "--fabric", "shm"];
     let creditor = engine(dir.path(), &cluster, 4096, None, &options);
     // Remove the names of the sockets on which its second rank listens.
     let files = std::fs::read_dir(format!("/proc/{}/fd", pids(&creditor)[1].as_raw_pid())).unwrap().flatten();
@@ -93,7 +96,8 @@ fn compute_a_prompt_together(model_names: &[&str], args: &[&str]) {
         let (model, dir) = golden(model_name);
         let prompt: Vec<_> = model.prompt.iter().cycle().step_by(3).take(236).copied().collect();
         let expected = complete(&engine(dir.path(), &name(), 8192, None, &[]), &prompt, 16);
-        let (cluster, args) = (name(), [args, &["--share-prompts", "64"]].concat());
+        let cluster = name();
+        let args = [args, &["--share-prompts", "64"]].concat();
         let helper = engine(dir.path(), &cluster, 8192, None, &args);
         let runner = engine(dir.path(), &cluster, 8192, Some(&helper), &args);
         let is_serving = |instance: &&Value| instance["state"] == "serving";
@@ -141,7 +145,8 @@ fn memory_only_nodes_and_instances_with_fewer_stages_lend_too() {
 /// The lender divides its memory anew for each request, which outdates the lanes of the previous ones.
 #[test]
 fn instances_of_different_tensor_sizes_take_turns_at_one_lender() {
-    let (dir, request) = (llama(), long_request(0, 8));
+    let dir = llama();
+    let request = long_request(0, 8);
     for fabric in ["shm", "tcp"] {
         let cluster = name();
         let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
@@ -175,7 +180,8 @@ fn instances_whose_kv_does_not_match_say_so() {
 
 #[test]
 fn blocks_migrate_away_from_a_draining_creditor() {
-    let (dir, request) = (llama(), long_request(0, 700));
+    let dir = llama();
+    let request = long_request(0, 700);
     let single = engine(dir.path(), &name(), 4096, None, &[]);
     let expected = single.stream(request.clone()).finish().text;
     for is_instance in crate::common::variants(&[true], &[false]) {
@@ -206,7 +212,9 @@ fn blocks_migrate_away_from_a_draining_creditor() {
 
 /// `disturb` strikes the one of two creditors that holds most of a running request's KV.
 fn survives(layout: &[&str], disturb: impl Fn(&Node)) {
-    let (dir, cluster, request) = (llama(), name(), long_request(0, 300));
+    let dir = llama();
+    let cluster = name();
+    let request = long_request(0, 300);
     let single = engine(dir.path(), &name(), 4096, None, &[]);
     let expected = single.stream(request.clone()).finish().text;
     let first = engine(dir.path(), &cluster, 4096, None, layout);

@@ -55,7 +55,9 @@ fn a_signal_to_any_rank_ends_the_start_at_once_and_without_an_error() {
 
 #[test]
 fn the_ranks_of_a_job_report_no_fault_if_all_get_a_signal() {
-    let ((model, _open), cluster, port) = (endless(), name(), free_port());
+    let (model, _open) = endless();
+    let cluster = name();
+    let port = free_port();
     let rank = |rank: &str| {
         let mut command = serve(&model, &cluster);
         command.args(["--fabric-listen", &format!("127.0.0.1:{port}")]);
@@ -75,7 +77,8 @@ fn the_ranks_of_a_job_report_no_fault_if_all_get_a_signal() {
 
 #[test]
 fn a_follower_reports_no_network_error_if_its_leader_has_ended() {
-    let (model, listener) = (llama(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let model = llama();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("tcp://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || listener.incoming().for_each(drop));
     for is_leader_alive in [false, true] {

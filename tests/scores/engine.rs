@@ -28,7 +28,8 @@ impl Rig {
         let folder = tempfile::tempdir().unwrap();
         write_bert(folder.path(), &[]);
         let model = distkv_model::load::open(folder.path()).unwrap().encoder.unwrap();
-        let ((begun, steps), (outcomes, outcome)) = (channel(), channel::<Result<(), DeviceError>>());
+        let (begun, steps) = channel();
+        let (outcomes, outcome) = channel::<Result<(), DeviceError>>();
         let encode = move |inputs: &[Input], _| {
             begun.send(inputs.iter().flat_map(|input| input.tokens.clone()).collect()).unwrap();
             let vectors = inputs.iter().map(|input| vec![input.tokens[0] as f32]).collect();

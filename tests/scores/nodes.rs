@@ -19,7 +19,8 @@ fn computed_tokens(node: &Node) -> u64 {
 
 #[test]
 fn replicas_share_a_large_request_and_replace_one_that_hangs() {
-    let (folder, cluster) = (tempfile::tempdir().unwrap(), name());
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = name();
     write_bert(folder.path(), &[]);
     let model = ["--model", folder.path().to_str().unwrap(), "--math", "exact"];
     let first = Node::serve(&cluster, None, &model);
@@ -52,7 +53,8 @@ fn bench_loads_embeddings_and_reranking_and_prints_a_row_for_each_level() {
         let mut bench = Command::new(env!("CARGO_BIN_EXE_distkv"));
         bench.args(["bench", "serve", &node.http, "--route", route]);
         let output = bench.args("--texts 3 --prompt 10 --clients 1,2 --requests 6".split(' ')).output().unwrap();
-        let (table, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let table = String::from_utf8_lossy(&output.stdout);
+        let log = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{route}: {log}");
         let rows = table.lines().skip_while(|line| !line.contains("LOAD")).take_while(|line| !line.is_empty());
         assert_eq!(rows.count(), 3, "{table}");
@@ -63,7 +65,8 @@ fn bench_loads_embeddings_and_reranking_and_prints_a_row_for_each_level() {
 
 #[test]
 fn a_list_has_a_chat_model_and_encoders_for_any_node_and_for_batch_files() {
-    let (folder, cluster) = (tempfile::tempdir().unwrap(), name());
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = name();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir(path("chat")).unwrap();
     cluster::model(path("chat").as_ref());

@@ -101,7 +101,8 @@ fn an_embedding_has_the_requested_encoding_and_may_be_of_a_conversation() {
         let bytes = STANDARD.decode(response["data"][0]["embedding"].as_str().unwrap()).unwrap();
         assert!(bytes.len() == HIDDEN * expected.len() && bytes.starts_with(expected), "{dtype}");
     }
-    let (mut raw, request) = (Vec::new(), json!({"input": ["rivers", "mills"], "encoding_format": "bytes"}));
+    let mut raw = Vec::new();
+    let request = json!({"input": ["rivers", "mills"], "encoding_format": "bytes"});
     node.open("POST", "/v1/embeddings", &request.to_string()).read_to_end(&mut raw).unwrap();
     let (head, bytes) = raw.split_at(raw.len() - 2 * 4 * HIDDEN);
     let metadata = str::from_utf8(head).unwrap().lines().find_map(|line| line.strip_prefix("metadata: ")).unwrap();
@@ -159,7 +160,8 @@ fn a_cross_encoder_scores_and_ranks_in_the_formats_of_vllm() {
 #[test]
 fn a_cross_encoder_truncates_on_request_and_refuses_invalid_pairs() {
     let (node, _folder) = serve_bert(&["relevant"], &[]);
-    let (query, long) = ("abcdefghij", "0123456789".repeat(1000));
+    let query = "abcdefghij";
+    let long = "0123456789".repeat(1000);
     for (fields, [kept_query, kept_document]) in [
         (json!({"truncate_prompt_tokens": -1}), [10, POSITIONS - 13]),
         (json!({"truncate_prompt_tokens": 14}), [5, 6]),
@@ -194,7 +196,8 @@ fn a_classifier_returns_probabilities_and_the_likeliest_label() {
         "--chat-template",
         "{{ messages[0].content }}{{ '!' if add_generation_prompt else '' }}",
     ];
-    let ((node, _folder), (plain, _other)) = (serve_bert(&labels, &options), serve_bert(&labels, &[]));
+    let (node, _folder) = serve_bert(&labels, &options);
+    let (plain, _other) = serve_bert(&labels, &[]);
     let logits = post(&plain, "/classify", json!({"input": DOCUMENTS, "use_activation": false}))["data"].take();
     let data = post(&node, "/classify", json!({"input": DOCUMENTS}))["data"].take();
     for (logits, entry) in numbers(&logits, "probs").chunks(3).zip(data.as_array().unwrap()) {

@@ -46,7 +46,8 @@ fn cors_allows_localhost_and_configured_origins() {
 fn a_web_page_or_a_proxy_needs_a_key_although_it_connects_from_the_nodes_account() {
     let state = || toy::state(Some(fixed_model("x")));
     let serve = |node| Server::with(ServerState::new(node).with_origins(vec!["https://chat.example".into()]));
-    let (own, open) = (serve(state().with_default_api_key("key")), serve(state().without_authentication()));
+    let own = serve(state().with_default_api_key("key"));
+    let open = serve(state().without_authentication());
     for (header, is_owner) in [
         (("Host", "LOCALHOST:8000"), true),
         (("Host", "[::1]:8000"), true),
@@ -72,7 +73,8 @@ fn a_tls_server_rejects_plaintext_requests() {
     let file = |name: &str| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/server/tls").join(name);
     assert!(TlsFiles::open(&file("key.pem"), &file("key.pem")).is_err());
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| {
-        let (text, saved) = (std::fs::read_to_string(file(name)).unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let text = std::fs::read_to_string(file(name)).unwrap();
+        let saved = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&saved, format!("\u{feff}{}", text.replace('\n', "\r\n"))).unwrap();
         saved
     });

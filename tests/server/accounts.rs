@@ -188,7 +188,8 @@ fn a_request_holds_its_place_until_it_ends_or_its_key_is_revoked() {
         assert_eq!(service.complete("a", &json!({"prompt": "abc"})).status, 429);
         finish(running);
     }
-    let (revoked, kept) = ([begin("b", false), begin("b", true)], begin("c", true));
+    let revoked = [begin("b", false), begin("b", true)];
+    let kept = begin("c", true);
     let visible = |key| service.get(key, "/cluster").json()["in_flight"].as_array().unwrap().len();
     assert_eq!(["a", "b", "c", "root"].map(visible), [0, 2, 1, 3]);
     write_keys(&service.dir, "c");
@@ -292,7 +293,8 @@ fn the_sums_include_subdirectories_and_skip_damaged_lines() {
 #[test]
 fn names_stay_text_and_only_the_operator_sees_them() {
     let service = Service::new(fixed_model("x"), r#"a name='=SUM("a\b")'"#);
-    let (user, id) = ("@x\n\u{1b}[2J;=1 é\u{1f600}", r#"=ä "b""#);
+    let user = "@x\n\u{1b}[2J;=1 é\u{1f600}";
+    let id = r#"=ä "b""#;
     let body = json!({"prompt": "a", "user": user}).to_string();
     let reply = service.server.send(
         "POST",

@@ -282,7 +282,8 @@ fn the_response_store_evicts_the_conversations_that_are_not_in_use() {
     let model = Scripted::with("b", |state| ServerState::new(state).with_response_store(32 << 10));
     let start = || model.post(RESPONSES, json!({"input": "a".repeat(2000)}))["id"].take();
     let next = |id: &Value| model.server.post(RESPONSES, &json!({"previous_response_id": id, "input": "a"}));
-    let (idle, mut active) = (start(), start());
+    let idle = start();
+    let mut active = start();
     for _ in 0..8 {
         start();
         active = next(&active).json()["id"].take();

@@ -72,9 +72,11 @@ fn recordings() -> tempfile::TempDir {
 
 #[test]
 fn bench_and_the_simulator_plot_sessions() {
-    let (server, dir) = (Server::start(fixed_model("abc")), recordings());
+    let server = Server::start(fixed_model("abc"));
+    let dir = recordings();
     let plot = dir.path().join("plot.svg");
-    let (sessions, plot_path) = (dir.path().to_str().unwrap(), plot.to_str().unwrap());
+    let sessions = dir.path().to_str().unwrap();
+    let plot_path = plot.to_str().unwrap();
     let load =
         ["--sessions", sessions, "--users", "1,3", "--seconds", "2", "--max-model-len", "100", "--plot", plot_path];
     let assert_curve = |report: Value| {

@@ -254,10 +254,12 @@ fn requests_get_503_until_the_node_is_ready() {
 
 #[test]
 fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
-    let (is_stuck, ready) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
+    let is_stuck = Arc::new(AtomicBool::new(false));
+    let ready = Arc::new(AtomicBool::new(true));
     let flag = is_stuck.clone();
     let stats = move || {
-        let (waited, is_stuck) = (Duration::from_secs(600), flag.load(Ordering::Acquire));
+        let waited = Duration::from_secs(600);
+        let is_stuck = flag.load(Ordering::Acquire);
         EngineStats {
             waiters: [Waiter { seq: 7, tokens: 1, wait: Wait::Loan, borrowing: None, waited, is_stuck }].into(),
             ..Default::default()
@@ -288,7 +290,8 @@ fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
 #[test]
 fn status_command_uses_the_api_key() {
     let server = Server::with(toy::state(Some(fixed_model("x"))).with_api_key(Some("secret")));
-    let (api_key, trust) = (Some("secret".into()), Default::default());
+    let api_key = Some("secret".into());
+    let trust = Default::default();
     let mut args = status::Args { url: server.url(), json: false, watch: false, api_key, trust };
     status::run(args.clone()).unwrap();
     args.api_key = None;

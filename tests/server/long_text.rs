@@ -54,7 +54,8 @@ fn every_route_refuses_a_long_prompt_after_its_beginning() {
 
 #[test]
 fn a_text_longer_than_the_context_is_counted_unless_it_cannot_be_cut() {
-    let (server, text) = (server(), "some words ".repeat(2000));
+    let server = server();
+    let text = "some words ".repeat(2000);
     let tokenized = server.post("/tokenize", &json!({"prompt": text, "return_token_strs": true})).json();
     assert_eq!((&tokenized["count"], &tokenized["tokens"]), (&json!(text.len()), &json!(text.as_bytes())));
     assert_eq!(tokenized["token_strs"][text.len() - 2], "s");

@@ -88,7 +88,8 @@ fn generate(request: &EngineRequest, cached_tokens: usize, generated: &AtomicU64
 impl Submit for FakeEngine {
     fn submit(&self, Submission { request, outputs, cancelled }: Submission) -> Result<(), Rejected> {
         let cached = self.cached(&request.prompt);
-        let (running, generated) = (self.running.clone(), self.generated.clone());
+        let running = self.running.clone();
+        let generated = self.generated.clone();
         running.fetch_add(1, Ordering::SeqCst);
         std::thread::spawn(move || {
             generate(&request, cached, &generated, |output| {

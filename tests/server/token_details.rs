@@ -26,7 +26,8 @@ fn streamed_ids(events: &[Value]) -> Value {
 
 #[test]
 fn token_ids_include_those_of_a_stop_string() {
-    let (server, generated) = (server(), json!(b"xy."));
+    let server = server();
+    let generated = json!(b"xy.");
     let body = json!({"prompt": ["a", "b"], "n": 2, "stop": ".", "return_token_ids": true});
     let choice = server.post("/v1/completions", &body).json()["choices"][2].take();
     assert_eq!((&choice["prompt_token_ids"], &choice["token_ids"]), (&json!([BOS, 98]), &generated));

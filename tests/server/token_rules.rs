@@ -56,7 +56,8 @@ fn a_prompt_is_truncated_on_request() {
 #[test]
 fn the_reasoning_ends_after_its_budget_in_every_api() {
     let real = RealServer::with_template("{{ messages[0].content }}{# </think> #}<think>");
-    let (messages, bias) = (json!([{"role": "user", "content": "a"}]), json!({"120": 100}));
+    let messages = json!([{"role": "user", "content": "a"}]);
+    let bias = json!({"120": 100});
     let body = json!({"messages": messages, "max_tokens": 13, "logit_bias": bias, "thinking_token_budget": 3});
     let message = real.post("/v1/chat/completions", &body)["choices"][0]["message"].take();
     assert_eq!((&message["reasoning"], &message["content"]), (&json!("xxx"), &json!("xx")));

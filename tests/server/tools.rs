@@ -50,7 +50,8 @@ fn tool_calls_and_reasoning_are_returned_as_fields() {
 
 #[test]
 fn raw_output_is_not_parsed() {
-    let (server, mut body) = (server_with_template(HERMES, OUTPUT), body());
+    let server = server_with_template(HERMES, OUTPUT);
+    let mut body = body();
     body["raw_output"] = true.into();
     let message = server.post("/v1/chat/completions", &body).json()["choices"][0]["message"].take();
     assert_eq!(message["content"], OUTPUT);
@@ -66,7 +67,9 @@ fn streamed_tool_calls_concatenate_to_the_full_calls() {
     body["stream"] = json!(true);
     let (events, done) = server.post("/v1/chat/completions", &body).events();
     assert!(done);
-    let (mut text, mut reasoning, mut calls) = (String::new(), String::new(), Vec::<(String, String)>::new());
+    let mut text = String::new();
+    let mut reasoning = String::new();
+    let mut calls = Vec::<(String, String)>::new();
     for delta in events.iter().map(|event| &event["choices"][0]["delta"]) {
         text += delta["content"].as_str().unwrap_or_default();
         reasoning += delta["reasoning_content"].as_str().unwrap_or_default();

@@ -255,7 +255,8 @@ pub fn state(model: Option<Model>) -> Node {
 
 /// Without `stats`, it reports those of its engine.
 pub fn state_in(member: Membership, model: Option<Model>, stats: Option<StatsSource>, ready: Arc<AtomicBool>) -> Node {
-    let (engine, id) = (model.as_ref().map(|model| model.engine.clone()), member.directory.read().own);
+    let engine = model.as_ref().map(|model| model.engine.clone());
+    let id = member.directory.read().own;
     let stats = stats.unwrap_or(Arc::new(move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default()));
     let cluster = || json!({"self": "0", "instances": [], "loans": [], "links": []});
     let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));

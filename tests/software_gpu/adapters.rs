@@ -26,7 +26,8 @@ fn assert_close(found: &[f32], expected: &[f32], tolerance: f32) {
 fn assert_matches_peft(model_name: &str, adapters: &[&str], layout: &str) {
     let (model, dir) = golden(model_name);
     let options = format!("{layout} --kv-tokens 512 --enable-lora --max-loras 2 --max-expert-lora-rank 2");
-    let (server, expected) = (node(dir.path(), &name(), None, &options), expected(model_name));
+    let server = node(dir.path(), &name(), None, &options);
+    let expected = expected(model_name);
     std::thread::scope(|scope| {
         for &adapter in adapters {
             if adapter != BASE {
@@ -39,7 +40,8 @@ fn assert_matches_peft(model_name: &str, adapters: &[&str], layout: &str) {
             let name = (adapter != BASE).then_some(adapter);
             let request =
                 json!({"model": name, "prompt": model.prompt, "max_tokens": 3, "temperature": 0, "logprobs": 0});
-            let (server, expected) = (&server, &expected[adapter].logprobs[..3]);
+            let server = &server;
+            let expected = &expected[adapter].logprobs[..3];
             scope.spawn(move || assert_close(&logprobs(server, &request), expected, 0.03));
         }
     });
@@ -58,14 +60,16 @@ fn adapters_of_experts_match_peft() {
 #[test]
 fn new_weights_replace_those_in_captured_graphs() {
     let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (model_with(folder.path(), 2, 64), folder.path().join("new"));
+    let old = model_with(folder.path(), 2, 64);
+    let new = folder.path().join("new");
     let config = serde_json::from_slice(&std::fs::read(old.join("config.json")).unwrap()).unwrap();
     distkv_model::synth::synth_to(&new, &config, 99, distkv_compute::device::tensor::DType::Bf16).unwrap();
     distkv_model::synth::write_tokenizer(&new, 320).unwrap();
     let request = json!({"prompt": vec![7; 20], "max_tokens": 4, "temperature": 0.5, "seed": 1, "logprobs": 0, "ignore_eos": true});
     let options = "--kv-tokens 128 --enable-training-api --logprobs-mode processed_logprobs";
     let [server, reference] = [&old, &new].map(|model| node(model, &name(), None, options));
-    let (before, expected) = (logprobs(&server, &request), logprobs(&reference, &request));
+    let before = logprobs(&server, &request);
+    let expected = logprobs(&reference, &request);
     post(&server, "/update_weights", json!({"weight_dir": new}));
     assert!(logprobs(&server, &request) == expected && expected != before);
 
@@ -83,7 +87,8 @@ fn an_fp8_checkpoint_with_a_nan_is_undone() {
         std::fs::create_dir(folder.path().join(name)).unwrap();
         super::self_test::synth(&folder.path().join(name), "fp8", sizes.clone())
     });
-    let (file, up) = (diverged.join("model.safetensors"), "model.layers.0.mlp.up_proj.weight");
+    let file = diverged.join("model.safetensors");
+    let up = "model.layers.0.mlp.up_proj.weight";
     let mut bytes = std::fs::read(&file).unwrap();
     let data = 8 + u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     let header: Value = serde_json::from_slice(&bytes[8..data]).unwrap();

@@ -45,7 +45,8 @@ mod long {
 
     #[test]
     fn an_assistant_does_not_change_the_tokens_and_drafts_the_same_in_every_layout() {
-        let (mut config, mut assistant) = (with_head("gemma4").config, assistant_config("gemma4"));
+        let mut config = with_head("gemma4").config;
+        let mut assistant = assistant_config("gemma4");
         for config in [&mut config, &mut assistant["text_config"]] {
             (config["num_key_value_heads"], config["global_head_dim"]) = (1.into(), 128.into());
         }

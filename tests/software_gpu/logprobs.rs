@@ -99,7 +99,8 @@ fn a_scored_prompt_takes_the_steps_of_any_other_and_an_embedding_no_logits() {
     let plain = trace("completions", json!({"prompt": prompt, "max_tokens": 1, "temperature": 0}));
     let scored =
         trace("completions", json!({"prompt": prompt, "max_tokens": 1, "temperature": 0, "prompt_logprobs": 5}));
-    let (plain, scored) = (launches(&plain), launches(&scored));
+    let plain = launches(&plain);
+    let scored = launches(&scored);
     let of_steps = |(name, _): &(&&str, &usize)| name.starts_with("attention") || name.starts_with("embed");
     assert!(plain.iter().filter(of_steps).eq(scored.iter().filter(of_steps)), "{plain:?} {scored:?}");
     assert_eq!((plain.iter().filter(of_steps).count() >= 2, scored["logprobs"]), (true, 4), "{scored:?}");
@@ -123,7 +124,8 @@ fn requests_for_logprobs_leave_the_others_of_their_batch_on_the_gpu() {
     };
     let ([alone, beside], trace) = traced("--device cuda --batch-invariant", |server| {
         [false, true].map(|has_company| {
-            let (mut stream, mut events) = (complete(server, &long), String::new());
+            let mut stream = complete(server, &long);
+            let mut events = String::new();
             if has_company {
                 logprobs(server, 21);
             }

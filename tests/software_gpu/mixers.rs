@@ -13,7 +13,8 @@ use crate::common::golden::GoldenModel;
 pub(super) fn golden(folder: &Path, name: &str, sizes: Value) -> PathBuf {
     let mut config = GoldenModel::named(name).config;
     config.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
-    let (file, model) = (folder.join("config.json"), folder.join(name));
+    let file = folder.join("config.json");
+    let model = folder.join(name);
     std::fs::write(&file, config.to_string()).unwrap();
     let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
     succeeds(synth.args(["model", "synth", "--config"]).arg(&file).arg("--out").arg(&model));
@@ -110,8 +111,8 @@ mod long {
         let folder = tempfile::tempdir().unwrap();
         let hybrid = ["delta_convolve", "delta_recur", "delta_norm", "sigmoid_gate"];
         let latent = ["latent_append", "multiply_heads", "attention_latent", "latent_scatter"];
-        let (sparse, mamba) =
-            (["index_append", "index_select", "selected_pages"], ["delta_recur", "mamba_norm", "glu"]);
+        let sparse = ["index_append", "index_select", "selected_pages"];
+        let mamba = ["delta_recur", "mamba_norm", "glu"];
         for (name, kernels) in [
             ("qwen3-next", &hybrid[..]),
             ("deepseek-v2-lite", &latent),

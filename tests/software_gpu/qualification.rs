@@ -280,7 +280,8 @@ fn a_prediction_head_is_checked_and_a_faulty_one_is_not_loaded() {
 
 #[test]
 fn a_timeout_is_not_kept() {
-    let (machine, features) = (Machine::new(AMPERE, model), [Feature::Graphs]);
+    let machine = Machine::new(AMPERE, model);
+    let features = [Feature::Graphs];
     drop(Server::start(machine.serve_with(&[])));
     let hung = Server::start(planted(&machine, machine.serve_with(&features), Feature::Graphs, FAULTS[1].0, "graph"));
     assert_eq!(status(&hung, Feature::Graphs)["on"], false);
@@ -391,7 +392,8 @@ mod long {
     #[test]
     fn doctor_checks_everything_and_writes_a_report() {
         let machine = Machine::new(AMPERE, |folder| moe_model(folder, json!({})));
-        let (path, mut doctor) = (machine.folder.path().join("report.json"), machine.command("doctor"));
+        let path = machine.folder.path().join("report.json");
+        let mut doctor = machine.command("doctor");
         doctor.args(["--timeout", "600", "--report"]).arg(&path);
         let report =
             || serde_json::from_slice::<Value>(&std::fs::read(&path).unwrap()).unwrap()["gpu_features"][0].take();
@@ -498,7 +500,8 @@ mod long {
     fn an_assistant_is_checked() {
         let features = [Feature::Graphs, Feature::Speculation, Feature::PredictionHead];
         let machine = Machine::new(AMPERE, |folder| golden(folder, "gemma4-e", json!({})));
-        let (mut serve, dir) = (machine.serve_with(&features), crate::heads::assistant_of(&machine.model));
+        let mut serve = machine.serve_with(&features);
+        let dir = crate::heads::assistant_of(&machine.model);
         crate::heads::add_assistant(&machine.model, &crate::heads::assistant_config("gemma4-e"), 1);
         serve.args(["--always-speculate", "--assistant-model"]).arg(dir);
         let server = Server::start(serve);
@@ -544,7 +547,8 @@ mod long {
 
     #[test]
     fn a_lack_of_memory_is_not_kept() {
-        let (machine, features) = (Machine::new(AMPERE, model), [Feature::Copies]);
+        let machine = Machine::new(AMPERE, model);
+        let features = [Feature::Copies];
         drop(Server::start(machine.serve_with(&[])));
         // Other programs have pinned the host's memory, so the node cannot load its model either.
         let output = machine.serve_with(&features).env("FAKE_CUDA_PINNED_MIB", "20").output().unwrap();

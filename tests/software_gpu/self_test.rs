@@ -32,7 +32,9 @@ fn on_blackwell(subcommand: &str, model: &Path) -> Command {
 
 /// A model in `dtype`. `sizes` overrides fields of the configuration of [`model`].
 pub(super) fn synth(folder: &Path, dtype: &str, sizes: Value) -> PathBuf {
-    let (base, config, out) = (model(folder).join("config.json"), folder.join("sized.json"), folder.join(dtype));
+    let base = model(folder).join("config.json");
+    let config = folder.join("sized.json");
+    let out = folder.join(dtype);
     let mut fields: Value = serde_json::from_slice(&std::fs::read(base).unwrap()).unwrap();
     fields.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
     std::fs::write(&config, fields.to_string()).unwrap();
@@ -102,7 +104,8 @@ fn a_wrong_kernel_is_named() {
 #[test]
 fn a_wrong_kernel_stops_serve_and_batch_unless_the_test_is_off() {
     let folder = tempfile::tempdir().unwrap();
-    let (model, input) = (model(folder.path()), folder.path().join("requests.jsonl"));
+    let model = model(folder.path());
+    let input = folder.path().join("requests.jsonl");
     std::fs::write(&input, json!({"prompt": "a", "max_tokens": 1}).to_string()).unwrap();
     let mut serve = on_blackwell("serve", &model);
     serve.args(["--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0"]);
@@ -159,7 +162,8 @@ mod long {
     #[test]
     fn the_kernels_of_fp8_weights_and_kv_are_tested() {
         let folder = tempfile::tempdir().unwrap();
-        let (model, flags) = (synth(folder.path(), "fp8"), ["--kv-dtype", "fp8"]);
+        let model = synth(folder.path(), "fp8");
+        let flags = ["--kv-dtype", "fp8"];
         assert_covers(&model, &flags);
         assert_each_is_blamed(&model, &flags, &["linear_fp8"]);
     }

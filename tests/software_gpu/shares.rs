@@ -172,7 +172,8 @@ fn instances_of_gpus_lend_borrow_and_pin() {
 /// Ranks register no GPU memory for lanes, and reply to a debtor before its greeting has arrived.
 #[test]
 fn instances_lend_to_each_other_over_the_nccl_fabric() {
-    let (folder, name) = (tempfile::tempdir().unwrap(), name());
+    let folder = tempfile::tempdir().unwrap();
+    let name = name();
     let model = model_with(folder.path(), 2, 64);
     let creditor = node(&model, &name, None, "-tp 2 --kv-tokens 512 --fabric nccl");
     checker(&model)(&node(&model, &name, Some(&creditor), "-tp 2 --kv-tokens 64 --fabric nccl"));
@@ -180,7 +181,8 @@ fn instances_lend_to_each_other_over_the_nccl_fabric() {
 
 #[test]
 fn kv_moves_from_host_memory_to_a_gpu_over_the_nccl_fabric() {
-    let (folder, name) = (tempfile::tempdir().unwrap(), name());
+    let folder = tempfile::tempdir().unwrap();
+    let name = name();
     let model = model_with(folder.path(), 2, 64);
     let creditor = node(&model, &name, None, "--kv-tokens 512 --fabric nccl");
     let debtor = node(&model, &name, Some(&creditor), "--device cpu --kv-tokens 64 --fabric nccl");
@@ -216,7 +218,8 @@ fn the_last_stage_samples_like_one_gpu() {
 
 #[test]
 fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
-    let ((_, model), name) = (crate::parallel::golden("deepseek-v3"), name());
+    let (_, model) = crate::parallel::golden("deepseek-v3");
+    let name = name();
     let check = checker(model.path());
     let creditor = node(model.path(), &name, None, "-tp 2 --kv-tokens 512");
     check(&node(model.path(), &name, Some(&creditor), "-tp 2 --kv-tokens 64"));
@@ -226,7 +229,8 @@ fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
 
 #[test]
 fn gpus_divide_the_tokens_of_windows_with_sinks() {
-    let (folder, mut config) = (tempfile::tempdir().unwrap(), crate::parallel::golden("gpt-oss").0.config);
+    let folder = tempfile::tempdir().unwrap();
+    let mut config = crate::parallel::golden("gpt-oss").0.config;
     // Every token has all experts, so that rounding selects none. Heads of this size have the tiled kernels.
     let changes = json!({"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], "head_dim": 64,
         "num_attention_heads": 2, "num_key_value_heads": 1, "num_local_experts": 2, "num_experts_per_tok": 2});
@@ -309,8 +313,11 @@ mod long {
 
     #[test]
     fn four_gpus_divide_the_tokens_of_two_kv_heads_also_at_a_lender_and_on_a_disk() {
-        let ((_, model), name, layout) = (crate::parallel::golden("llama-biases"), name(), "-tp 4 -dcp 2");
-        let (check, disk) = (checker(model.path()), tempfile::tempdir().unwrap());
+        let (_, model) = crate::parallel::golden("llama-biases");
+        let name = name();
+        let layout = "-tp 4 -dcp 2";
+        let check = checker(model.path());
+        let disk = tempfile::tempdir().unwrap();
         let lender = node(model.path(), &name, None, "--kv-tokens 2048");
         let debtor = node(model.path(), &name, Some(&lender), &format!("{layout} --kv-tokens 64"));
         check(&debtor);
@@ -331,7 +338,8 @@ mod long {
 
     #[test]
     fn a_share_is_benchmarked_alone() {
-        let (folder, mut command) = (tempfile::tempdir().unwrap(), distkv());
+        let folder = tempfile::tempdir().unwrap();
+        let mut command = distkv();
         command.args(["bench", "model", "--device", "cuda:0", "--prefill", "0", "--depth", "0", "--steps", "3"]);
         command.args(["--tensor-parallel-size", "2"]).arg(model(folder.path()));
         let output = command.env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();

@@ -40,8 +40,10 @@ fn proposals_do_not_change_the_tokens() {
 
 #[test]
 fn a_lone_request_gets_the_same_proposals_and_logprobs_every_time() {
-    let (folder, draft_folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (model, draft) = (model_with(folder.path(), 2, 256), model_with(draft_folder.path(), 1, 32));
+    let folder = tempfile::tempdir().unwrap();
+    let draft_folder = tempfile::tempdir().unwrap();
+    let model = model_with(folder.path(), 2, 256);
+    let draft = model_with(draft_folder.path(), 1, 32);
     let mut request = requests(24).swap_remove(1);
     // A prompt of less than a block leaves the cache without a hit for the next request.
     request["prompt"].as_array_mut().unwrap().truncate(15);

@@ -27,7 +27,8 @@ struct Mistakes(tempfile::TempDir);
 
 impl Mistakes {
     fn build() -> Self {
-        let (folder, root) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")));
+        let folder = tempfile::tempdir().unwrap();
+        let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut compiler = Command::new(std::env::var("CXX").unwrap_or_else(|_| "c++".into()));
         compiler.args(["-std=gnu++17", "-w", "-U_FORTIFY_SOURCE", "-I"]).arg(root.join("cuda"));
         compiler.arg(root.join("tests/software_gpu/mistakes.cpp")).arg(libraries(&["--no-kernels"]).join("libcuda.o"));
@@ -128,7 +129,8 @@ fn in_own_process(test: &str, body: impl FnOnce()) {
 fn a_device_can_close_while_another_captures_a_graph() {
     in_own_process("a_device_can_close_while_another_captures_a_graph", || {
         let device = CudaDevice::new(CudaOptions::new(0, Element::Bf16, 16, 1)).unwrap();
-        let (holder, stream) = (device.holder().unwrap(), Stream::new(device.stream().context(), false).unwrap());
+        let holder = device.holder().unwrap();
+        let stream = Stream::new(device.stream().context(), false).unwrap();
         stream.begin_capture().unwrap();
         std::thread::spawn(move || drop((holder, device))).join().unwrap();
         stream.end_capture().unwrap();
@@ -140,7 +142,8 @@ fn a_device_can_close_while_another_captures_a_graph() {
 fn memory_can_be_dropped_on_a_thread_that_never_used_the_gpu() {
     in_own_process("memory_can_be_dropped_on_a_thread_that_never_used_the_gpu", || {
         let context: Arc<Context> = Context::open(0).unwrap();
-        let (memory, stream) = (ExportableMemory::new(&context, 1, "").unwrap(), Stream::new(&context, false).unwrap());
+        let memory = ExportableMemory::new(&context, 1, "").unwrap();
+        let stream = Stream::new(&context, false).unwrap();
         stream.enqueue_blocking(|| ());
         std::thread::spawn(move || drop(memory)).join().unwrap();
     });
@@ -155,7 +158,8 @@ fn old_weights_are_freed_before_new_ones_load_although_a_stream_waits() {
         let context = device.stream().context().clone();
         let size = InboxSize { layers: 1, geometry: Geometry::of(&[], 1, QueryDtype::Bf16), ring: 0 };
         let inbox = device.inbox_allocator().unwrap().allocate(size).unwrap();
-        let (stream, free) = (Stream::new(&context, true).unwrap(), context.free_memory().unwrap());
+        let stream = Stream::new(&context, true).unwrap();
+        let free = context.free_memory().unwrap();
         let weights = ExportableMemory::new(&context, 64 << 20, "").unwrap();
         // SAFETY: the gate is in `inbox`, which outlives the wait, and is opened below.
         unsafe { stream.wait_for_word(inbox.address(), 1).unwrap() };
@@ -208,7 +212,8 @@ fn until(what: &str, mut is_done: impl FnMut() -> bool) {
 
 /// Alternates between two conversations until one has come back from the host tier. Returns whether all succeeded.
 fn load_from_host_tier(server: &Server) -> bool {
-    let (before, mut succeeded) = (hit_tokens(server, "host"), true);
+    let before = hit_tokens(server, "host");
+    let mut succeeded = true;
     until("a hit in the host tier", || {
         (0..2).for_each(|number| succeeded &= conversation(server, number).is_some());
         hit_tokens(server, "host") > before
@@ -292,7 +297,8 @@ mod long {
     /// layer each of the table's eight free lists begins two rBlocks before the end of a piece.
     #[test]
     fn blocks_come_back_from_both_sides_of_an_edge_between_pinned_pieces() {
-        let (folder, bytes) = (tempfile::tempdir().unwrap(), 3 * ((1u64 << 31) - 4096));
+        let folder = tempfile::tempdir().unwrap();
+        let bytes = 3 * ((1u64 << 31) - 4096);
         let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_cuda::driver=info"];
         let mut server = node(&model_with(folder.path(), 3, 64), &flags, &[]);
         if !server.said.contains("pinned host memory") {

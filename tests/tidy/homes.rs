@@ -32,13 +32,15 @@ fn the_program_and_the_server_leave_the_nodes_life_to_its_crate() {
 /// The name of the type that a line declares for other modules.
 fn exported(line: &str) -> Option<&str> {
     let mut words = line.strip_prefix("pub")?.split(' ').skip(1);
-    let (kind, name) = (words.next()?, words.next()?);
+    let kind = words.next()?;
+    let name = words.next()?;
     ["struct", "enum", "trait", "type"].contains(&kind).then(|| name.split(|c: char| !c.is_alphanumeric()).next())?
 }
 
 #[test]
 fn the_types_of_a_node_and_of_its_requests_have_unique_names() {
-    let (files, mut by_name) = (tree(), BTreeMap::<_, Vec<_>>::new());
+    let files = tree();
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for file in files.iter().filter(|file| !file.path.contains("test") && !file.path.starts_with("benches/")) {
         file.code.lines().filter_map(exported).for_each(|name| by_name.entry(name).or_default().push(&file.path));
     }

@@ -338,7 +338,8 @@ const MODEL_LAYERS: &str = "allocator splitmix generator fields mapping rope own
 #[test]
 fn the_modules_of_the_model_form_layers() {
     let rank = |name: &str| MODEL_LAYERS.split(' ').position(|layer| layer == name);
-    let (mut violations, mut checked) = (Vec::new(), 0);
+    let mut violations = Vec::new();
+    let mut checked = 0;
     for file in tree().into_iter().filter(|file| !file.path.contains("test")) {
         let Some(path) = file.path.strip_prefix("model/src/").filter(|path| *path != "lib.rs") else { continue };
         let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
@@ -346,7 +347,8 @@ fn the_modules_of_the_model_form_layers() {
             || path.starts_with("blocks/") && path.ends_with("/tensors");
         let module = if declares { "declarations" } else { path.split('/').next().unwrap() };
         let own = rank(module).unwrap_or_else(|| panic!("{module} is not in MODEL_LAYERS"));
-        let (code, root) = (file.code.split("#[cfg(test)]\nmod tests {").next().unwrap(), path.split('/').count());
+        let code = file.code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let root = path.split('/').count();
         for name in imported(&code.replace(&"super::".repeat(root), "crate::"), "crate::") {
             checked += 1;
             if rank(&name) > Some(own) && !(declares && name == "blocks") {

@@ -82,7 +82,9 @@ fn the_same_update_succeeds_at_every_node() {
 #[test]
 fn a_load_that_fails_on_one_instance_is_undone_on_all() {
     let case = Case::new();
-    let (first, gated, old) = (case.node(None, PATIENT), Gated::new(case.checkpoint(1)), case.reference(0));
+    let first = case.node(None, PATIENT);
+    let gated = Gated::new(case.checkpoint(1));
+    let old = case.reference(0);
     let second = case.node(Some(&first), PATIENT);
     second.signal(Signal::STOP);
     std::thread::scope(|scope| {
@@ -108,7 +110,8 @@ fn a_load_that_fails_on_one_instance_is_undone_on_all() {
 #[test]
 fn a_proposer_that_thaws_does_not_bring_back_its_weights() {
     let case = Case::new();
-    let (frozen, gated) = (case.node(None, &[]), Gated::new(case.checkpoint(1)));
+    let frozen = case.node(None, &[]);
+    let gated = Gated::new(case.checkpoint(1));
     let healthy = case.node(Some(&frozen), &[]);
     std::thread::scope(|scope| {
         let late = scope.spawn(|| named(&frozen, &gated.dir, "old"));
@@ -176,7 +179,8 @@ fn a_node_that_restarts_at_its_address_is_not_ready_before_it_has_the_newest_wei
 #[test]
 fn a_checkpoint_that_hangs_blocks_neither_requests_nor_a_signal() {
     let case = Case::new();
-    let (mut node, gated) = (case.node(None, &["--drain-seconds", "1"]), Gated::new(case.checkpoint(1)));
+    let mut node = case.node(None, &["--drain-seconds", "1"]);
+    let gated = Gated::new(case.checkpoint(1));
     let url = format!("http://{}/update_weights", node.http);
     std::thread::scope(|scope| {
         scope.spawn(|| ureq::post(url).send_json(json!({"weight_dir": gated.dir})).is_ok());

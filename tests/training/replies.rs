@@ -45,7 +45,8 @@ fn every_prompt_token_has_its_rank_among_as_many_alternatives_as_the_node_allows
 fn a_step_of_512_rollouts_fits_into_one_request() {
     let prompts: Vec<_> = (0..64).map(|index| [5, 6, 7 + index]).collect();
     let case = Case::new();
-    let (node, body) = (case.node(None, &[]), |n: usize| json!({"prompt": prompts, "n": n, "max_tokens": 2}));
+    let node = case.node(None, &[]);
+    let body = |n: usize| json!({"prompt": prompts, "n": n, "max_tokens": 2});
     assert_eq!(call(&node, COMPLETIONS, body(8))["choices"].as_array().unwrap().len(), 512);
     assert_error(node.post_to(COMPLETIONS, &body(17)), 400, "--max-waiting");
 }

@@ -29,7 +29,8 @@ struct Mixture(GoldenModel, TempDir);
 
 impl Mixture {
     fn new(name: &str) -> Self {
-        let (golden, dir) = (GoldenModel::named(name), tempfile::tempdir().unwrap());
+        let golden = GoldenModel::named(name);
+        let dir = tempfile::tempdir().unwrap();
         synth_to(dir.path(), &golden.config, golden.seed, DType::F32).unwrap();
         write_tokenizer(dir.path(), 320).unwrap();
         Self(golden, dir)
@@ -86,7 +87,8 @@ fn routed_experts_combine_with_ranks_speculation_loans_and_forwarding() {
         node.wait_for_peers(if of_node.is_empty() { 2 } else { 1 });
         std::thread::scope(|scope| {
             _ = [0, 3].map(|start| {
-                let (model, node) = (&model, &node);
+                let model = &model;
+                let node = &node;
                 scope.spawn(move || model.assert_matches(node, 0, start))
             })
         });
@@ -95,7 +97,8 @@ fn routed_experts_combine_with_ranks_speculation_loans_and_forwarding() {
 
 #[test]
 fn routed_experts_are_refused_where_they_cannot_be_reported() {
-    let (model, dense) = (Mixture::new("granite-moe"), Case::new());
+    let model = Mixture::new("granite-moe");
+    let dense = Case::new();
     for (dir, more, expected) in
         [(model.1.path(), &["-pp", "2"][..], "pipeline stages"), (&dense.checkpoint(0), &[], "not a mixture")]
     {

@@ -43,7 +43,8 @@ fn written(host: &Host, name: &str, config: &Value) -> String {
 
 #[test]
 fn the_plan_of_each_family_has_its_activations() {
-    let (host, mut families) = (Host::new("h100", 1, 64), BTreeMap::new());
+    let host = Host::new("h100", 1, 64);
+    let mut families = BTreeMap::new();
     for golden in GoldenModel::all() {
         let model = written(&host, &golden.name, &golden.config);
         let family = distkv_model::load::open(model.as_ref()).unwrap().config.family;
@@ -71,7 +72,8 @@ fn the_plan_has_adapter_slots_and_a_draft_model() {
 
 #[test]
 fn the_plan_has_a_vision_tower_of_full_size() {
-    let (host, published) = (Host::new("h100", 1, 64), crate::common::vision::path("qwen3-vl.json"));
+    let host = Host::new("h100", 1, 64);
+    let published = crate::common::vision::path("qwen3-vl.json");
     let mut config = serde_json::from_slice::<Value>(&std::fs::read(published).unwrap()).unwrap()["config"].take();
     config["vision_config"] = json!({"out_hidden_size": config["text_config"]["hidden_size"]});
     let model = host.folder.path().join("model");

@@ -256,7 +256,8 @@ mod long {
     }
 
     fn hollow_with(host: &Host, shape: &str, format: Option<Quantization>, changes: Value) -> String {
-        let (model, mut config) = (host.folder.path().join(shape), synth::shape(shape).unwrap());
+        let model = host.folder.path().join(shape);
+        let mut config = synth::shape(shape).unwrap();
         config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         synth::synth_hollow_to(&model, &config, format).unwrap();
         synth::write_tokenizer(&model, config["vocab_size"].as_u64().unwrap() as usize).unwrap();
@@ -358,8 +359,10 @@ mod long {
     /// A real GPU's checks take larger sizes than those of the software GPU. `gpu` is this process's.
     fn rehearse_checks(gpu: &str) {
         let format = |dtype, scale_block| Format { dtype, scale_block };
-        let (four_bits, fp8) = (format(DType::Q4K, None), format(DType::F8E4m3, Some((128, 128))));
-        let (common, dense) = ([F::Kernels, F::SharedPrefixes], [F::Kernels, F::SharedPrefixes, F::ReservedSms]);
+        let four_bits = format(DType::Q4K, None);
+        let fp8 = format(DType::F8E4m3, Some((128, 128)));
+        let common = [F::Kernels, F::SharedPrefixes];
+        let dense = [F::Kernels, F::SharedPrefixes, F::ReservedSms];
         let mut cases = vec![("qwen3.5-9b", Format::BF16, &[F::ChunkedDelta][..])];
         cases.extend(
             ["llama-3-8b", "llama-3-70b"]

@@ -317,7 +317,9 @@ impl Bootstrap {
     /// discovers rank 0's address through the file or PMI, and warns if no peer responds. May be canceled and called
     /// again for another node.
     pub async fn wait_for_members(&mut self, node: &NodeControl, wanted: usize) -> anyhow::Result<()> {
-        let (view, own, join) = (node.view(), node.control_address(), |address| node.join(address));
+        let view = node.view();
+        let own = node.control_address();
+        let join = |address| node.join(address);
         self.join.iter().for_each(|seed| join(*seed));
         if let Some((path, true)) = &self.file {
             // Write and rename, so that readers never see a partial address.
@@ -330,7 +332,9 @@ impl Bootstrap {
             PmiState::Connected(pmi, first) => PmiState::Exchanging(exchange_via_pmi(pmi, first.then(|| own.into()))),
             exchanging => exchanging,
         });
-        let (begun, mut next_warning, mut discovered) = (Instant::now(), FIRST_WARNING, None);
+        let begun = Instant::now();
+        let mut next_warning = FIRST_WARNING;
+        let mut discovered = None;
         while view.members() < wanted {
             if let Some(PmiState::Exchanging(receiver)) = &self.pmi {
                 match receiver.try_recv() {
@@ -369,7 +373,8 @@ impl Bootstrap {
             if view.members() == 0 && begun.elapsed() > next_warning {
                 next_warning = begun.elapsed() + Duration::from_secs(60);
                 let seeds: Vec<SocketAddr> = self.join.iter().copied().chain(discovered).collect();
-                let (waited, advice) = (begun.elapsed().as_secs(), node.key_advice());
+                let waited = begun.elapsed().as_secs();
+                let advice = node.key_advice();
                 match (&self.file, seeds.is_empty()) {
                     _ if self.pmi.is_some() => {
                         tracing::warn!(waited, "still waiting for all ranks of the job to start")
@@ -455,8 +460,10 @@ mod tests {
     const NONE: JoinOptions = JoinOptions { fabric_listen: None, join: Vec::new(), master: None, rendezvous: None };
 
     fn rank(rank: u32, hosts: u32, job: Option<&str>) -> Rank {
-        let (size, local_size) = (4, 4 / hosts);
-        let (local_rank, job) = (rank % local_size, job.map(str::to_string));
+        let size = 4;
+        let local_size = 4 / hosts;
+        let local_rank = rank % local_size;
+        let job = job.map(str::to_string);
         Rank { rank, size, local_rank, local_size, master: None, job }
     }
 

@@ -115,11 +115,13 @@ mod tests {
 
     #[test]
     fn all_ranks_receive_the_address_of_rank_0() {
-        let (all, kept) = (Arc::new(Barrier::new(3)), Arc::new(Mutex::new(String::new())));
+        let all = Arc::new(Barrier::new(3));
+        let kept = Arc::new(Mutex::new(String::new()));
         let ranks: Vec<_> = (0..3)
             .map(|rank| {
                 let (client, server) = UnixStream::pair().unwrap();
-                let (all, kept) = (all.clone(), kept.clone());
+                let all = all.clone();
+                let kept = kept.clone();
                 thread::spawn(move || launcher(server, &all, &kept));
                 thread::spawn(move || {
                     let pmi = Pmi::handshake(client).unwrap();

@@ -9,7 +9,8 @@ pub const BLOCK_BYTES: usize = 16;
 pub fn deinterleave(pairs: &[u8; BLOCK_BYTES]) -> [u8; BLOCK_BYTES] {
     let mut out = [0; BLOCK_BYTES];
     for i in 0..BLOCK_BYTES / 2 {
-        let (low, high) = (pairs[i], pairs[i + BLOCK_BYTES / 2]);
+        let low = pairs[i];
+        let high = pairs[i + BLOCK_BYTES / 2];
         out[2 * i] = low & 0x0f | high << 4;
         out[2 * i + 1] = low >> 4 | high & 0xf0;
     }
@@ -23,7 +24,8 @@ pub fn deinterleave(pairs: &[u8; BLOCK_BYTES]) -> [u8; BLOCK_BYTES] {
 /// If `pairs` or `exponents` has fewer blocks than `out`.
 pub fn fill_mxfp4(pairs: &[u8], exponents: &[u8], out: &mut [u8]) {
     let out = out.as_chunks_mut::<{ 1 + BLOCK_BYTES }>().0;
-    let (pairs, exponents) = (&pairs.as_chunks().0[..out.len()], &exponents[..out.len()]);
+    let pairs = &pairs.as_chunks().0[..out.len()];
+    let exponents = &exponents[..out.len()];
     for ((out, pairs), exponent) in out.iter_mut().zip(pairs).zip(exponents) {
         out[0] = *exponent;
         out[1..].copy_from_slice(&deinterleave(pairs));

@@ -47,7 +47,8 @@ mod tests {
     #[test]
     fn rounds_to_nearest_even_and_saturates() {
         for byte in 0..0x7eu8 {
-            let (low, high) = (to_f32(byte), to_f32(byte + 1));
+            let low = to_f32(byte);
+            let high = to_f32(byte + 1);
             let middle = (low + high) / 2.0;
             assert_eq!(from_f32(middle), byte + (byte & 1), "{middle}");
             assert_eq!(from_f32(f32::from_bits(middle.to_bits() - 1)), byte);

@@ -55,14 +55,21 @@ fn allocates_nothing(math: Math) {
         let bytes = &bytes[..dtype.bytes(rows * cols).unwrap()];
         device.load_matrix(&[RawTensor { dtype, rows, cols, bytes, stored: None, scales: None }]).unwrap()
     };
-    let (qkv_weight, o_weight) = (matrix(shape.qkv_width(), hidden), matrix(hidden, hidden));
-    let (up_weight, down_weight) = (matrix(2 * hidden, hidden), matrix(hidden, hidden));
+    let qkv_weight = matrix(shape.qkv_width(), hidden);
+    let o_weight = matrix(hidden, hidden);
+    let up_weight = matrix(2 * hidden, hidden);
+    let down_weight = matrix(hidden, hidden);
     let ones: Vec<u8> = (0..hidden).flat_map(|_| 1f32.to_le_bytes()).collect();
     let norm = RawTensor { dtype: DType::F32, rows: 1, cols: hidden, bytes: &ones, stored: None, scales: None };
     let norm = device.load_vector(&[norm]).unwrap();
     let mut buffer = |cols| device.buffer(4, cols).unwrap();
-    let (mut x, mut h, mut qkv) = (buffer(hidden), buffer(hidden), buffer(shape.qkv_width()));
-    let (mut o, mut lse, mut up, mut act) = (buffer(hidden), buffer(4), buffer(2 * hidden), buffer(hidden));
+    let mut x = buffer(hidden);
+    let mut h = buffer(hidden);
+    let mut qkv = buffer(shape.qkv_width());
+    let mut o = buffer(hidden);
+    let mut lse = buffer(4);
+    let mut up = buffer(2 * hidden);
+    let mut act = buffer(hidden);
     let positions = PositionEncoding::from(Rope { inv_freq: vec![0.01; 32], magnitude: 1.0, interleaved: false });
     let runs: Vec<KvRun> = (0..64).map(|b| KvRun { block: b, position: b * 16, tokens: 16 }).collect();
     let seqs = [AttnSeq { row: 0, rows: 1, position: 1023, run: 0, runs: 64 }];

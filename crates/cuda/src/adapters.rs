@@ -80,7 +80,8 @@ fn capacity(site: &SiteShape, limits: AdapterLimits) -> usize {
 
 /// The offset of each site's records in a slot, and the bytes of a slot.
 fn slot_layout(sites: &[SiteShape], limits: AdapterLimits) -> (Vec<[u64; MAX_PARTS]>, usize) {
-    let (mut offsets, mut slot_bytes) = (vec![[0; MAX_PARTS]; sites.len()], 0);
+    let mut offsets = vec![[0; MAX_PARTS]; sites.len()];
+    let mut slot_bytes = 0;
     for (site, offsets) in sites.iter().zip(&mut offsets).filter(|(site, _)| limits.rank_of(site) > 0) {
         assert!(site.parts.len() <= MAX_PARTS, "a site has too many parts");
         for (columns, offset) in site.parts.iter().zip(offsets) {
@@ -184,8 +185,11 @@ impl Adapters {
         x: &Buffer,
         out: &Buffer,
     ) -> Result<()> {
-        let (shape, chosen) = (&self.sites[site], picks.map_or(1, |picks| picks.route.chosen as usize));
-        let (items, max_rank, parts) = (step.rows * chosen, capacity(shape, self.limits), shape.parts.len());
+        let shape = &self.sites[site];
+        let chosen = picks.map_or(1, |picks| picks.route.chosen as usize);
+        let items = step.rows * chosen;
+        let max_rank = capacity(shape, self.limits);
+        let parts = shape.parts.len();
         let is_sorted = picks.is_some_and(|picks| picks.is_sorted);
         assert!(!x.is_f32() && x.deferred_norm.is_none() && x.cols() == shape.inputs, "adapters: input mismatch");
         assert!(shape.parts.iter().all(|columns| columns.end <= out.cols()), "adapters: output mismatch");

@@ -146,7 +146,8 @@ impl CopyQueues {
         let out_of_pool = [SharedStream::EvenStores, SharedStream::OddStores];
         for [even, odd] in [into_pool, out_of_pool] {
             let streams = [(Stream::shared(context, even)?, None), (Stream::shared(context, odd)?, None)];
-            let (submitter, (jobs, received)) = (Submitter { streams, batch: DmaBatch::default() }, mpsc::channel());
+            let submitter = Submitter { streams, batch: DmaBatch::default() };
+            let (jobs, received) = mpsc::channel();
             let thread = std::thread::Builder::new().name("kv-copy".into()).spawn(move || submitter.run(&received));
             queues.threads.push(thread.map_err(|e| DeviceError::System(format!("starting a KV copy thread: {e}")))?);
             queues.jobs.push(jobs);
@@ -179,12 +180,15 @@ pub struct GpuCopier {
 
 impl GpuCopier {
     pub fn new(queues: Arc<CopyQueues>, pool: Arc<ExportableMemory>, layout: &KvPool, overlaps: Arc<Overlaps>) -> Self {
-        let (shape, blocks, layer_starts) = (*layout.shape(), layout.blocks(), Arc::from(layout.layer_starts()));
+        let shape = *layout.shape();
+        let blocks = layout.blocks();
+        let layer_starts = Arc::from(layout.layer_starts());
         let is_inside = |start: usize| start + layout.layer_stride() <= pool.bytes();
         assert!(layout.layer_starts().into_iter().all(is_inside), "the blocks exceed the KV pool");
         let status = Status { position: Position::end_of(0), failure: None };
         let progress = Arc::new(Progress { status: Mutex::new(status), changed: Condvar::new() });
-        let (direction, registered) = (Direction::IntoPool, Vec::new());
+        let direction = Direction::IntoPool;
+        let registered = Vec::new();
         Self { queues, pool, shape, blocks, layer_starts, started: 0, direction, progress, overlaps, registered }
     }
 
@@ -299,11 +303,13 @@ impl Submitter {
     /// Submits all batches of a job, and leaves the last one in flight.
     fn copy(&mut self, job: Arc<Job>) -> Result<()> {
         self.streams[0].0.context().bind()?;
-        let (mut bytes, mut parts) = (0, 0);
+        let mut bytes = 0;
+        let mut parts = 0;
         for layer in job.host.layers.clone() {
             for (index, run) in job.runs.iter().enumerate() {
                 let in_pool = job.layer_starts[layer] + run.pool as usize * job.layer_bytes;
-                let (in_host, len) = (job.host.offset(layer, run.host), run.blocks * job.layer_bytes);
+                let in_host = job.host.offset(layer, run.host);
+                let len = run.blocks * job.layer_bytes;
                 for piece in registered::pieces(&job.host.memory, in_host..in_host + len) {
                     self.add(&job, job.pool.device_address() + (in_pool + piece.start - in_host) as u64, piece)?;
                 }
@@ -321,7 +327,9 @@ impl Submitter {
 
     /// Adds a copy between the pool's `address` and `range` of host memory to the next batch.
     fn add(&mut self, job: &Job, address: u64, range: Range<usize>) -> Result<()> {
-        let (stream, at, len) = (&self.streams[0].0, range.start, range.len());
+        let stream = &self.streams[0].0;
+        let at = range.start;
+        let len = range.len();
         match (job.direction, &job.pinned) {
             (Direction::IntoPool, Some(memory)) => self.batch.push(address, memory.address(at), len),
             (Direction::OutOfPool, Some(memory)) => self.batch.push(memory.address(at), address, len),

@@ -81,7 +81,8 @@ pub struct DeltaLauncher {
 
 /// Rejects sizes that the kernels do not support.
 fn check(&DeltaShape { key_dim, value_dim, taps, .. }: &DeltaShape) -> Result<()> {
-    let (max_dim, max_taps) = (api::DELTA_MAX_KEY_DIM as usize, api::DELTA_MAX_TAPS as usize);
+    let max_dim = api::DELTA_MAX_KEY_DIM as usize;
+    let max_taps = api::DELTA_MAX_TAPS as usize;
     if key_dim > max_dim || !(key_dim | value_dim).is_multiple_of(VECTOR) || taps > max_taps {
         return Err(DeviceError::Unsupported(format!(
             "CUDA: a recurrent layer has key and value heads of {key_dim} and {value_dim} elements and {taps} taps; \
@@ -148,7 +149,9 @@ impl DeltaLauncher {
     ) -> Result<()> {
         let shape @ DeltaShape { value_heads, value_dim, .. } = net.shape;
         check(&shape)?;
-        let (channels, width, kv) = (shape.channels(), shape.value_width(), pool.shape());
+        let channels = shape.channels();
+        let width = shape.value_width();
+        let kv = pool.shape();
         let fits = |x: &Buffer, cols| x.cols() == cols && !x.is_f32() && rows <= x.rows();
         assert!(
             fits(qkvz, shape.inputs()) && fits(convolved, channels) && fits(out, width),
@@ -207,7 +210,8 @@ impl DeltaLauncher {
             1 => (rows, rows),
             _ => (info.seqs, rows / api::DELTA_CONV_ROWS as usize + info.seqs),
         };
-        let (threads, columns) = (THREADS as usize, api::DELTA_COLUMNS as usize);
+        let threads = THREADS as usize;
+        let columns = api::DELTA_COLUMNS as usize;
         // SAFETY: sizes were checked, and the blocks were checked against the pool when the step was uploaded.
         unsafe {
             self.convolve.launch_pdl(stream, grid(tiles, channels.div_ceil(VECTOR * threads), 1), &arguments)?;

@@ -366,7 +366,8 @@ impl MixerKernels for CudaDevice {
     ) {
         let rows = self.padded_rows();
         self.try_launch(|d| {
-            let (kv, (at, info)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            let kv = d.layer(pool, shape, layer)?;
+            let (at, info) = d.step.group(layer.group)?;
             assert!(!info.has_rows_elsewhere || d.short.is_none(), "the short-context kernel stores every row");
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
@@ -500,7 +501,8 @@ impl Sampling for CudaDevice {
 
     fn sample(&mut self, logits: &mut Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
         self.prepare_sampler(logits)?;
-        let (rows, counts) = (self.info.logits, self.metadata.step + LOGIT_ROWS);
+        let rows = self.info.logits;
+        let counts = self.metadata.step + LOGIT_ROWS;
         let Self { sampler: Some(sampler), stream, sampled: chosen, clock, .. } = self else {
             unreachable!("it was just prepared")
         };

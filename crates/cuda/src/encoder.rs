@@ -105,7 +105,8 @@ impl EncoderKernels for CudaDevice {
             return Err(DeviceError::Unsupported(problem));
         };
         self.context.bind()?;
-        let (kernels, bytes) = (&self.kernels, 3 * self.options.max_rows * ENTRY_BYTES);
+        let kernels = &self.kernels;
+        let bytes = 3 * self.options.max_rows * ENTRY_BYTES;
         self.encoder = Some(EncoderState {
             embed: kernels.typed("embed_batch", 0)?,
             norm: kernels.typed("norm_in_place", 0)?,
@@ -131,7 +132,8 @@ impl EncoderKernels for CudaDevice {
     }
 
     fn embed_batch(&mut self, tables: &EmbeddingTables<Matrix>, out: &mut Buffer) {
-        let (Summary { rows, largest, .. }, cols) = (self.encoder().batch, out.cols());
+        let Summary { rows, largest, .. } = self.encoder().batch;
+        let cols = out.cols();
         let all = [Some(&tables.words), tables.positions.as_ref(), tables.types.as_ref()];
         let fits =
             |i: usize| all[i].is_none_or(|table| table.is_plain() && table.ins() == cols && largest[i] < table.outs());
@@ -155,7 +157,8 @@ impl EncoderKernels for CudaDevice {
     }
 
     fn norm_in_place(&mut self, x: &mut Buffer, norm: Norm<'_, Vector>, bias: Option<&Vector>, copy: &mut Buffer) {
-        let (rows, cols) = (self.encoder().batch.rows, x.cols());
+        let rows = self.encoder().batch.rows;
+        let cols = x.cols();
         let is_shaped = [copy.cols(), norm.weight.len(), bias.map_or(cols, Vector::len)] == [cols; 3];
         assert!(
             is_shaped && rows <= x.rows().min(copy.rows()) && x.is_f32() && !copy.is_f32(),
@@ -181,12 +184,15 @@ impl EncoderKernels for CudaDevice {
     }
 
     fn add_mlp(&mut self, x: &Buffer, mlp: &Mlp<Matrix, Vector>, [up, hidden]: &mut [Buffer; 2], out: &mut Buffer) {
-        let (rows, cols, bias) = (self.encoder().batch.rows, hidden.cols(), mlp.up.bias.as_ref());
+        let rows = self.encoder().batch.rows;
+        let cols = hidden.cols();
+        let bias = mlp.up.bias.as_ref();
         let is_shaped =
             up.cols() == cols * (1 + usize::from(mlp.is_gated)) && bias.is_none_or(|it| it.len() == up.cols());
         assert!(is_shaped && rows <= hidden.rows() && !hidden.is_f32(), "MLP: shape or dtype mismatch");
         // The activation adds the bias, which would take a kernel of its own after cuBLASLt.
-        let (counts, weight) = (self.counts(), &mlp.up.weight);
+        let counts = self.counts();
+        let weight = &mlp.up.weight;
         let job = LinearOp { counts, x, rows, weight, bias: None, out: up, epilogue: Epilogue::Plain };
         self.try_enqueue(|d| d.linears.plain(&d.stream, job));
         let arguments = api::ActivateRows {
@@ -217,7 +223,8 @@ impl EncoderKernels for CudaDevice {
         table: &Vector,
         qkv: &mut Buffer,
     ) {
-        let (Summary { rows, largest: [_, position, _], .. }, d) = (self.encoder().batch, shape.head_dim);
+        let Summary { rows, largest: [_, position, _], .. } = self.encoder().batch;
+        let d = shape.head_dim;
         let is_shaped = qkv.cols() == shape.qkv_width() && norms.is_none_or(|it| [it.q.len(), it.k.len()] == [d; 2]);
         assert!(is_shaped && position < table.len() / d && rows <= qkv.rows() && !qkv.is_f32(), "RoPE: shape mismatch");
         let arguments = api::RotateHeads {
@@ -243,9 +250,10 @@ impl EncoderKernels for CudaDevice {
         qkv: &Buffer,
         out: &mut Buffer,
     ) {
-        let (state, bias) = (self.encoder(), visibility.relative_bias);
-        let (Summary { rows, inputs, tiles, longest, .. }, bias_len) =
-            (state.batch, bias.map(|it| it.len() / shape.heads));
+        let state = self.encoder();
+        let bias = visibility.relative_bias;
+        let Summary { rows, inputs, tiles, longest, .. } = state.batch;
+        let bias_len = bias.map(|it| it.len() / shape.heads);
         let is_shaped = *shape == state.heads && [qkv.cols(), out.cols()] == [shape.qkv_width(), shape.q_width()];
         let fits = rows <= qkv.rows().min(out.rows()) && bias_len.is_none_or(|len| len >= 2 * longest - 1);
         assert!(is_shaped && fits && !qkv.is_f32() && !out.is_f32(), "attention: shape or dtype mismatch");
@@ -269,7 +277,8 @@ impl EncoderKernels for CudaDevice {
     }
 
     fn pool_inputs(&mut self, x: &Buffer, mode: PoolingMode, first: usize, out: &mut Buffer) {
-        let (Summary { rows, inputs, .. }, cols) = (self.encoder().batch, x.cols());
+        let Summary { rows, inputs, .. } = self.encoder().batch;
+        let cols = x.cols();
         let fits = rows <= x.rows() && inputs <= out.rows() && first + cols <= out.cols();
         assert!(fits && x.is_f32() && out.is_f32(), "pooling: shape or dtype mismatch");
         let arguments = api::PoolInputs {

@@ -35,7 +35,8 @@ impl NgramKernels for CudaDevice {
 
     fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
         let table: &PinnedTable = table.downcast_ref().expect("a GPU has loaded the table");
-        let (NgramTable { hash, rows: held, dim, dtype, scale, memory }, rows) = (&table.table, self.padded_rows());
+        let NgramTable { hash, rows: held, dim, dtype, scale, memory } = &table.table;
+        let rows = self.padded_rows();
         let heads = hash.head_rows.len();
         assert!(hash.tokens() <= state.row_len && holds(out, rows, heads * dim, true), "n-grams: shape mismatch");
         self.try_launch(|d| {
@@ -74,7 +75,8 @@ impl NgramKernels for CudaDevice {
     fn gate_ngrams(&mut self, rows: usize, norms: [Norm<'_, Vector>; 3], buffers: NgramBuffers<'_, Buffer>) {
         let NgramBuffers { keys, value, streams, gated } = buffers;
         gated.deferred_norm = None;
-        let (cols, count) = (value.cols(), streams.cols() / value.cols());
+        let cols = value.cols();
+        let count = streams.cols() / value.cols();
         let fits = holds(value, rows, cols, false)
             && holds(streams, rows, count * cols, true)
             && [keys, gated].iter().all(|x| holds(x, rows, count * cols, false))
@@ -105,7 +107,8 @@ impl NgramKernels for CudaDevice {
         gated: &Buffer,
         streams: &mut Buffer,
     ) {
-        let (rows, &NgramState { channels, taps, dilation, .. }) = (self.padded_rows(), state);
+        let rows = self.padded_rows();
+        let &NgramState { channels, taps, dilation, .. } = state;
         let fits = holds(gated, rows, channels, false) && holds(streams, rows, channels, true);
         assert!(fits && weights.len() == taps * channels, "n-gram convolution: shape or dtype mismatch");
         self.try_launch(|d| {

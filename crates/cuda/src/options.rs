@@ -81,7 +81,8 @@ impl CudaOptions {
                 gpu.name
             )));
         }
-        let (reserved, all) = (self.lending.reserved_sms, gpu.multiprocessors as usize);
+        let reserved = self.lending.reserved_sms;
+        let all = gpu.multiprocessors as usize;
         if reserved > all / 2 {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: --reserve-sms {reserved} is more than half of the {all} SMs of {}",

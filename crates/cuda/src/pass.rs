@@ -48,7 +48,8 @@ impl CudaDevice {
             self.clock.begin(&self.stream)?;
         }
         self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
-        let (mut rows, mut logits) = (self.info.rows, self.info.logits);
+        let mut rows = self.info.rows;
+        let mut logits = self.info.logits;
         let padded = padded_batch_size(rows);
         let by_token = self.indexer.as_ref().and_then(|_| pool.by_token());
         let fits = self.attention.is_prepared(by_token.as_ref().unwrap_or(pool));
@@ -135,7 +136,9 @@ impl CudaDevice {
 
     /// See [`Steps::join_halves`](distkv_compute::device::Steps::join_halves).
     pub(super) fn join(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &Buffer) -> Result<()> {
-        let (rows, all, row_bytes) = (self.info.rows, step.tokens.len(), first.cols() * size_of::<f32>());
+        let rows = self.info.rows;
+        let all = step.tokens.len();
+        let row_bytes = first.cols() * size_of::<f32>();
         let is_alike = first.is_f32() && second.is_f32() && first.cols() == second.cols();
         assert!(is_alike && rows <= second.rows() && rows <= all && all <= first.rows(), "join_halves: shape mismatch");
         let to = first.address() + ((all - rows) * row_bytes) as u64;

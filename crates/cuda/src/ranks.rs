@@ -96,7 +96,8 @@ pub struct BareGpu {
 impl BareGpu {
     pub fn open(ordinal: usize, bytes: usize) -> Result<Self> {
         let context = Context::open(ordinal)?;
-        let (memory, host) = (GpuMemory::new(&context, bytes, "a check of NCCL")?, Pinned::new(&context, bytes)?);
+        let memory = GpuMemory::new(&context, bytes, "a check of NCCL")?;
+        let host = Pinned::new(&context, bytes)?;
         Ok(Self { stream: Stream::new(&context, false)?, memory, host })
     }
 

@@ -44,7 +44,8 @@ pub struct RopeTables {
 
 impl RopeTables {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, max_rows: usize) -> Result<Self> {
-        let (kernel, encoding) = (kernels.plain("rope_table", 0)?, PositionEncoding::default());
+        let kernel = kernels.plain("rope_table", 0)?;
+        let encoding = PositionEncoding::default();
         Ok(Self { context: context.clone(), kernel, max_rows, encoding, ropes: Vec::new() })
     }
 

@@ -145,7 +145,9 @@ impl RowKernels {
     pub fn scatter(&self, stream: &Stream, at: &Addresses, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
         let is_alike = x.is_f32() && out.is_f32() && x.cols() == out.cols();
         assert!(is_alike && rows <= x.rows(), "scatter: shape or dtype mismatch");
-        let (cols, x, out) = (x.cols(), x.address(), out.address());
+        let cols = x.cols();
+        let x = x.address();
+        let out = out.address();
         let arguments = api::Gather { x, index: at.saved, out, rows: at.step, cols: cols as u32, reserved: 0 };
         // SAFETY: sizes were checked, and the row indices were validated when the step was uploaded.
         unsafe { self.scatter.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
@@ -214,7 +216,8 @@ impl RowKernels {
         let cols = x.cols();
         assert!(residual.is_f32() && !x.is_f32() && residual.cols() == cols, "residual add: shape or dtype mismatch");
         assert!(rows <= x.rows() && rows <= residual.rows(), "residual add: too many rows");
-        let (x, delta) = (residual.address(), x.address());
+        let delta = x.address();
+        let x = residual.address();
         let arguments = api::Add { x, delta, bias: 0, rows: counts, cols: cols as u32, reserved: 0 };
         // SAFETY: sizes were checked.
         unsafe { self.add.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
@@ -260,7 +263,9 @@ impl RowKernels {
     pub fn downcast(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, out: &Buffer) -> Result<()> {
         assert!(x.is_f32() && !out.is_f32() && x.cols() == out.cols(), "downcast: shape or dtype mismatch");
         assert!(rows <= x.rows() && rows <= out.rows(), "downcast: too many rows");
-        let (cols, x, out) = (x.cols(), x.address(), out.address());
+        let cols = x.cols();
+        let x = x.address();
+        let out = out.address();
         let arguments = api::Downcast { x, out, rows: counts, cols: cols as u32, reserved: 0 };
         // SAFETY: sizes were checked.
         unsafe { self.downcast.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
@@ -294,10 +299,12 @@ impl RowKernels {
 
     /// See [`LayerKernels::sigmoid_gate`](distkv_compute::device::LayerKernels::sigmoid_gate).
     pub fn sigmoid_gate(&self, stream: &Stream, counts: u64, rows: usize, gate: &Buffer, x: &Buffer) -> Result<()> {
-        let (cols, gates) = (x.cols(), gate.cols());
+        let cols = x.cols();
+        let gates = gate.cols();
         assert!(!gate.is_f32() && !x.is_f32() && cols.is_multiple_of(gates), "sigmoid gate: shape or dtype mismatch");
         assert!(rows <= gate.rows() && rows <= x.rows(), "sigmoid gate: too many rows");
-        let (x, gate) = (x.address(), gate.address());
+        let x = x.address();
+        let gate = gate.address();
         let arguments = api::SigmoidGate { x, gate, rows: counts, cols: cols as u32, gates: gates as u32 };
         // SAFETY: sizes were checked.
         unsafe { self.sigmoid_gate.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
@@ -338,7 +345,8 @@ impl RowKernels {
         first: usize,
         out: &Buffer,
     ) -> Result<()> {
-        let (per_word, width) = (if x.is_f32() { 1 } else { 2 }, x.cols().min(out.cols()));
+        let per_word = if x.is_f32() { 1 } else { 2 };
+        let width = x.cols().min(out.cols());
         let is_sliced =
             (x.cols() | out.cols() | first).is_multiple_of(per_word) && first + width <= x.cols().max(out.cols());
         assert!(is_sliced && x.is_f32() == out.is_f32(), "copy of a slice: shape or dtype mismatch");
@@ -362,7 +370,9 @@ impl RowKernels {
     ) -> Result<()> {
         assert!(first + x.cols <= out.cols, "placing a slice: too many columns");
         let [x_words, out_words, first] = [x.cols, out.cols, first].map(|cols| cols as u32);
-        let (grid, x, out) = (elementwise_grid(rows, 4 * x.cols), x.address(rows), out.address(rows));
+        let grid = elementwise_grid(rows, 4 * x.cols);
+        let x = x.address(rows);
+        let out = out.address(rows);
         let arguments = api::CopySlice { x, out, rows: counts, x_words, out_words, first, reserved: 0 };
         // SAFETY: sizes were checked.
         unsafe { self.place_slice.launch_pdl(stream, grid, &arguments) }
@@ -425,7 +435,8 @@ impl RowKernels {
         part: TokenPart,
         o: &Buffer,
     ) -> Result<()> {
-        let (TokenPart { index, count }, cols) = (part, o.cols() as u32);
+        let TokenPart { index, count } = part;
+        let cols = o.cols() as u32;
         let heads = lse.cols() as u32 / count;
         let is_shaped = index < count && lse.cols() as u32 == count * heads && cols.is_multiple_of(8 * heads);
         assert!(is_shaped && lse.is_f32() && !o.is_f32(), "weighing a partial: shape or dtype mismatch");
@@ -577,7 +588,8 @@ impl RowKernels {
     pub fn download(&mut self, stream: &Stream, x: &Buffer, rows: Range<usize>, dst: &mut [f32]) -> Result<()> {
         let count = rows.len() * x.cols();
         assert!(rows.end <= x.rows() && dst.len() >= count, "download: too many rows");
-        let (element, size) = (self.element, if x.is_f32() { 4 } else { self.element.size() });
+        let element = self.element;
+        let size = if x.is_f32() { 4 } else { self.element.size() };
         let (_, host) = self.staging(count * size)?;
         x.memory().download(stream, rows.start * x.cols() * size, host, 0..count * size)?;
         stream.synchronize()?;

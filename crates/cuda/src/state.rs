@@ -9,7 +9,8 @@ use super::{CudaDevice, api, pool_address};
 impl CudaDevice {
     /// For a kernel that uses this many `rows` of the state. Also returns an upper bound on the step's sequences.
     pub(super) fn state_lines(&self, state: StateRows, rows: usize, pool: &KvPool) -> Result<(api::StateLines, usize)> {
-        let ((at, info), kv) = (self.step.group(StateLayer::GROUP)?, pool.shape());
+        let (at, info) = self.step.group(StateLayer::GROUP)?;
+        let kv = pool.shape();
         check_state(&info, state.layer, kv, (rows, state.row_len))?;
         let lines = api::StateLines {
             pool: pool_address(pool)?,

@@ -232,7 +232,8 @@ impl StepMemory {
         block_tokens: u32,
     ) -> Result<StepInfo> {
         let _metadata = range(c"metadata");
-        let (capacity, mut first_page) = (self.layouts[1].capacity, 0);
+        let capacity = self.layouts[1].capacity;
+        let mut first_page = 0;
         self.infos.clear();
         for group in step.groups() {
             let mut info = check(&group, &capacity, blocks, block_tokens)?;
@@ -382,7 +383,9 @@ fn encode(bytes: &mut [u8], layout: &Layout, step: &StepInput<'_>, info: &StepIn
 /// Validates and summarizes a step. The kernels do no bounds checks of their own.
 fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u32) -> Result<StepInfo> {
     let bad = |what: String| Err(DeviceError::Unsupported(format!("invalid step: {what}")));
-    let (rows, seqs, logits) = (step.tokens.len(), step.seqs.len(), step.logit_rows.len());
+    let rows = step.tokens.len();
+    let seqs = step.seqs.len();
+    let logits = step.logit_rows.len();
     if rows > capacity.rows || seqs > capacity.seqs || logits > capacity.logits {
         return bad(format!("{rows} rows, {seqs} sequences, {logits} logit rows exceed {capacity:?}"));
     }

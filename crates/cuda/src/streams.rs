@@ -81,7 +81,8 @@ impl StreamKernels for CudaDevice {
 
     fn mix_streams(&mut self, gates: &Buffer, normed: &Buffer, rows: usize, out: &mut Buffer) {
         out.deferred_norm = None;
-        let (cols, count) = (out.cols(), normed.cols() / out.cols());
+        let cols = out.cols();
+        let count = normed.cols() / out.cols();
         let fits = [gates, normed].iter().all(|x| holds(x, rows, count * cols, false)) && holds(out, rows, cols, false);
         assert!(fits, "mixing streams: shape or dtype mismatch");
         let arguments = api::StreamsMix {
@@ -99,7 +100,8 @@ impl StreamKernels for CudaDevice {
     }
 
     fn balance_streams(&mut self, balancing: &Balancing<Vector>, rows: usize, scores: &mut Buffer) {
-        let (Balancing { count, factors, bias, iterations, eps }, width) = (balancing, stream_weights(balancing.count));
+        let Balancing { count, factors, bias, iterations, eps } = balancing;
+        let width = stream_weights(balancing.count);
         let fits = holds(scores, rows, width, true) && [factors.len(), bias.len()] == [width; 2];
         assert!(fits, "balancing: shape or dtype mismatch");
         let arguments = api::StreamsBalance {
@@ -119,7 +121,8 @@ impl StreamKernels for CudaDevice {
     }
 
     fn sum_streams(&mut self, streams: &Buffer, rows: usize, weights: Option<&Buffer>, out: &mut Buffer) {
-        let (cols, count) = (out.cols(), streams.cols() / out.cols());
+        let cols = out.cols();
+        let count = streams.cols() / out.cols();
         let fits = holds(streams, rows, count * cols, true) && holds(out, rows, cols, true);
         assert!(
             fits && weights.is_none_or(|it| holds(it, rows, stream_weights(count), true)),
@@ -139,7 +142,8 @@ impl StreamKernels for CudaDevice {
     }
 
     fn write_streams(&mut self, x: &Buffer, rows: usize, how: StreamWrite<'_, Buffer>, streams: &mut Buffer) {
-        let (cols, count) = (x.cols(), streams.cols() / x.cols());
+        let cols = x.cols();
+        let count = streams.cols() / x.cols();
         let (gates, chosen, adds) = match how {
             StreamWrite::Fill => (None, api::ALL_STREAMS, false),
             StreamWrite::AddTo(stream) => (None, stream as u32, true),

@@ -86,7 +86,8 @@ pub fn tower_head_dim(head_dim: usize) -> usize {
 
 impl ImageKernels for CudaDevice {
     fn place_images(&mut self, images: &StepImages, level: usize, residual: &mut Buffer) {
-        let (count, cols) = (images.rows.len(), residual.cols());
+        let count = images.rows.len();
+        let cols = residual.cols();
         let is_inside = images.rows.iter().all(|&row| (row as usize) < residual.rows());
         assert!(residual.is_f32() && is_inside && level < images.levels(cols), "image rows: shape or dtype mismatch");
         self.try_launch(|d| {
@@ -175,7 +176,8 @@ impl ImageKernels for CudaDevice {
 
     fn gelu(&mut self, x: &mut Buffer, rows: usize, kind: Gelu) {
         assert!(!x.is_f32() && rows <= x.rows(), "GELU: shape or dtype mismatch");
-        let (cols, exact) = (x.cols(), u32::from(kind == Gelu::Exact));
+        let cols = x.cols();
+        let exact = u32::from(kind == Gelu::Exact);
         let arguments = api::Gelu { x: x.address(), rows: self.counts(), cols: cols as u32, exact };
         // SAFETY: sizes were checked.
         self.try_launch(|d| unsafe { d.images.gelu.launch_pdl(&d.stream, elementwise_grid(rows, cols), &arguments) });

@@ -103,7 +103,8 @@ impl StepOutputs {
         pass: &Range<usize>,
     ) -> Result<()> {
         // Sampling overwrites logits, so it comes last.
-        let (logits, hidden) = ((&mut self.logits, model.logit_columns()), (&mut self.hidden, model.config().hidden));
+        let logits = (&mut self.logits, model.logit_columns());
+        let hidden = (&mut self.hidden, model.config().hidden);
         download_runs(wanted.logits, pass, logits, |rows, to| model.logits_of(device, rows, to))?;
         download_runs(wanted.hidden, pass, hidden, |rows, to| model.hidden(device, rows, to))?;
         let Some(samples) = wanted.samples else { return Ok(()) };
@@ -129,7 +130,8 @@ mod tests {
 
     #[test]
     fn only_the_wanted_rows_of_a_pass_are_downloaded() {
-        let (mut values, mut downloads) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut downloads = Vec::new();
         for pass in [0..4, 4..8] {
             let download = |rows: Range<usize>, to: &mut [f32]| {
                 to.fill((pass.start + rows.start) as f32);

@@ -15,7 +15,8 @@ pub struct Unused {
 static REPORTED: Mutex<Vec<Unused>> = Mutex::new(Vec::new());
 
 pub fn report(feature: &'static str, reason: &'static str) {
-    let (mut reported, unused) = (REPORTED.lock().unwrap_or_else(PoisonError::into_inner), Unused { feature, reason });
+    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let unused = Unused { feature, reason };
     if !reported.contains(&unused) {
         reported.push(unused);
         drop(reported);

@@ -62,12 +62,14 @@ impl Watched {
 
     /// Counts one more interval, however long it really was: a process that was stopped has not been working.
     fn tick(&self) {
-        let (mut state, count) = (lock(&self.state), self.progress.count());
+        let mut state = lock(&self.state);
+        let count = self.progress.count();
         let before = state.still;
         let is_still = std::mem::replace(&mut state.count, count) == count && state.work.is_some();
         state.still = if is_still { before + INTERVAL } else { Duration::ZERO };
         // The log may be what blocks, so it is written without the lock.
-        let (work, is_stalled) = (state.work, state.still >= STALL_AFTER);
+        let work = state.work;
+        let is_stalled = state.still >= STALL_AFTER;
         drop(state);
         match (before >= STALL_AFTER, is_stalled) {
             (false, true) => tracing::error!(work, "this node hangs, and /health fails; restart it"),
@@ -134,7 +136,9 @@ pub fn read_files<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
             READS.fetch_sub(1, Ordering::Relaxed);
         }
     }
-    let ((sender, result), others, counted) = (sync_channel(1), READS.fetch_add(1, Ordering::Relaxed), Counted);
+    let (sender, result) = sync_channel(1);
+    let others = READS.fetch_add(1, Ordering::Relaxed);
+    let counted = Counted;
     if others >= MAX_BLOCKED_READS {
         return Err(StalledRead::Backlog(others));
     }
@@ -153,7 +157,8 @@ mod tests {
 
     #[test]
     fn only_work_without_progress_is_stalled() {
-        let (own, ticks) = (OWN.with(Arc::clone), 1 + STALL_AFTER.as_millis() / INTERVAL.as_millis());
+        let own = OWN.with(Arc::clone);
+        let ticks = 1 + STALL_AFTER.as_millis() / INTERVAL.as_millis();
         let wait = |each: fn()| (0..ticks).for_each(|_| (each(), own.tick()).1);
         wait(|| ());
         assert_eq!(stalled(), None, "an idle thread");

@@ -13,7 +13,9 @@ use libfuzzer_sys::fuzz_target;
 
 /// Sends a message, after the handshake, to a controller with a host tier.
 fn deliver(bytes: &[u8]) {
-    let (cluster, conn, now) = ([1; 16], 1, Duration::ZERO);
+    let cluster = [1; 16];
+    let conn = 1;
+    let now = Duration::ZERO;
     let profile = Profile {
         role: Role::Lender,
         model: None,

@@ -42,7 +42,8 @@ fuzz_target!(|input: (u8, u8, &[u8])| {
 
 /// Feeds `bytes` to `side` until it fails, completes or runs out of input, and returns its events.
 fn feed_all(side: &mut Bootstrap, bytes: &[u8], cut: u8) -> Vec<BootstrapEvent> {
-    let (mut all, mut at) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut at = 0;
     while at < bytes.len() && !side.is_complete() {
         let piece = &bytes[at..bytes.len().min(at + usize::from(cut) + 1)];
         match side.feed(piece) {

@@ -19,7 +19,8 @@ pub fn locate_adapter(adapter: &HubModel) -> Result<PathBuf> {
         _ => repository.snapshot(&listing.commit),
     };
     if let Some(commit) = repository.commit(&adapter.revision) {
-        let (listing, snapshot) = (repository.listing(&commit), repository.snapshot(&commit));
+        let listing = repository.listing(&commit);
+        let snapshot = repository.snapshot(&commit);
         // Another program has filled the cache.
         let is_complete = snapshot.join(PEFT_FILES[0]).exists() && peft_weights(&snapshot).exists();
         if listing.is_none() && adapter.tag.is_none() && is_complete {

@@ -78,7 +78,9 @@ impl Repository {
 
     /// The paths of the cached files of `commit`.
     pub fn files(&self, commit: &str) -> Vec<String> {
-        let (snapshot, mut files, mut folders) = (self.snapshot(commit), Vec::new(), vec![String::new()]);
+        let snapshot = self.snapshot(commit);
+        let mut files = Vec::new();
+        let mut folders = vec![String::new()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(snapshot.join(&folder)).into_iter().flatten().flatten() {
                 let path = format!("{folder}{}", entry.file_name().to_string_lossy());
@@ -115,7 +117,8 @@ impl Repository {
             (file.path.clone(), TreeEntry { size: file.size, blob_id, lfs_sha256, lfs_size })
         };
         let tree = Tree { format_version: TREE_VERSION, files: listing.files.iter().map(entry).collect() };
-        let (path, json) = (self.tree(&listing.commit, OWN_TREE), serde_json::to_vec(&tree)?);
+        let path = self.tree(&listing.commit, OWN_TREE);
+        let json = serde_json::to_vec(&tree)?;
         if fs::read(&path).is_ok_and(|stored| stored == json) {
             return Ok(());
         }

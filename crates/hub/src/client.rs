@@ -126,7 +126,8 @@ impl Client {
                 .timeout_per_read(Some(silence));
             Ok(config.build().into())
         };
-        let (listing_agent, download_agent) = (agent(settings.listing_timeout)?, agent(settings.download_timeout)?);
+        let listing_agent = agent(settings.listing_timeout)?;
+        let download_agent = agent(settings.download_timeout)?;
         let token = settings.token()?;
         let token_file = settings.token_file().cloned();
         Ok(Self { listing_agent, download_agent, endpoint, repository: repository.into(), token, token_file })
@@ -138,7 +139,8 @@ impl Client {
         let url = format!("{api}/revision/{}", utf8_percent_encode(revision, ESCAPED));
         let (Revision { sha: commit }, _) = self.json(&url)?;
         ensure!(is_git_id(&commit), "{} returned an invalid commit hash", self.endpoint);
-        let (mut files, mut query) = (Vec::new(), "recursive=true".to_owned());
+        let mut files = Vec::new();
+        let mut query = "recursive=true".to_owned();
         for _ in 0..MAX_PAGES {
             let (entries, next): (Vec<Entry>, _) = self.json(&format!("{api}/tree/{commit}?{query}"))?;
             for entry in entries.into_iter().filter(|entry| entry.r#type == "file" && is_safe_path(&entry.path)) {
@@ -283,7 +285,8 @@ impl Client {
 
 /// Repeats `attempt` after [`Transient`] failures and rate limits. A change of `progress` resets the limits on both.
 pub(super) fn with_retries<T>(progress: impl Fn() -> u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let (mut failures, mut paused) = (0, Duration::ZERO);
+    let mut failures = 0;
+    let mut paused = Duration::ZERO;
     loop {
         let before = progress();
         let error = match attempt() {
@@ -297,7 +300,8 @@ pub(super) fn with_retries<T>(progress: impl Fn() -> u64, mut attempt: impl FnMu
             // The extra second covers the server's rounding. Without advice, the delay doubles up to a minute.
             let delay = limit.pause.unwrap_or(paused.min(Duration::from_secs(59))) + Duration::from_secs(1);
             paused += delay;
-            let (seconds, minutes) = (delay.as_secs(), MAX_RATE_LIMIT_WAIT.as_secs() / 60);
+            let seconds = delay.as_secs();
+            let minutes = MAX_RATE_LIMIT_WAIT.as_secs() / 60;
             ensure!(
                 paused <= MAX_RATE_LIMIT_WAIT,
                 "{error}, and the rate limit lasts over {minutes} minutes; try again in {seconds} s"

@@ -30,7 +30,8 @@ pub(super) fn announce(model: &HubModel, repository: &Repository, files: &[&Remo
     });
     let resumed = |file| partial::list(&repository.blob(file)).iter().map(|path| length(path)).max().unwrap_or(0);
     let remaining = missing.map(|&file| file.size.saturating_sub(resumed(file)));
-    let (remaining, root) = (Bytes(remaining.fold(0, u64::saturating_add) as usize), repository.root.display());
+    let remaining = Bytes(remaining.fold(0, u64::saturating_add) as usize);
+    let root = repository.root.display();
     fs::create_dir_all(&repository.root).with_context(|| format!("cannot create {root}"))?;
     // Some network file systems report no sizes.
     if let Some(system) = rustix::fs::statvfs(&repository.root).ok().filter(|system| system.f_blocks > 0) {
@@ -81,7 +82,8 @@ impl Download<'_> {
             bar.dec_length(file.size);
             return Ok(());
         }
-        let (blob, has_waited) = (repository.blob(file), Cell::new(false));
+        let blob = repository.blob(file);
+        let has_waited = Cell::new(false);
         let is_cached = || repository.is_intact(&blob, file, check);
         let waiting = || {
             if !has_waited.replace(true) {
@@ -93,7 +95,8 @@ impl Download<'_> {
             self.report(format_args!("the cached {} is damaged; replacing it", file.path));
         }
         let _lock = if is_cached() { None } else { repository.lock(file, waiting) };
-        let (mut watch, mut was_displaced) = (Watch::default(), false);
+        let mut watch = Watch::default();
+        let mut was_displaced = false;
         while !is_cached() {
             let abandoned = watch.abandoned(&blob);
             let claimed = abandoned.as_ref().map(|abandoned| Partial::claim(&blob, abandoned)).transpose()?;
@@ -178,7 +181,9 @@ impl Download<'_> {
 
     /// Appends the missing bytes, and returns whether the result matches the hash.
     fn complete(&self, mut output: Output<'_>) -> Result<bool> {
-        let (size, mut buffer, path) = (self.file.size, vec![0; BUFFER_BYTES], output.partial.path.clone());
+        let size = self.file.size;
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let path = output.partial.path.clone();
         let progress = || length(&path);
         while output.len < size {
             with_retries(progress, || {

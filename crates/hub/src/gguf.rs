@@ -37,7 +37,8 @@ pub(super) fn is_model(path: &str) -> bool {
 /// True for a file that accompanies a model for speculative decoding. A word of the repository's name does not count,
 /// unless the file starts with it: `Qwen-MTP-GGUF` holds whole models such as `Qwen-MTP-Q4_0.gguf`.
 fn is_draft(path: &str, repository: &str) -> bool {
-    let (path, repository) = (path.to_lowercase(), repository.to_lowercase());
+    let path = path.to_lowercase();
+    let repository = repository.to_lowercase();
     let has_word = |text: &str, word: &str| text.split(['-', '_', '.', '/']).any(|part| part == word);
     let starts_with = |word: &str| path.split('/').any(|name| name.split(['-', '_', '.']).next() == Some(word));
     DRAFT_WORDS.iter().any(|word| starts_with(word) || (has_word(&path, word) && !has_word(&repository, word)))
@@ -80,7 +81,8 @@ pub(super) fn choose(files: &[&str], model: &HubModel) -> Result<Vec<String>> {
 
 /// True if `tag` is a whole word of `path`: `F16` is not in `BF16`, and `Q4_K` is not in `Q4_K_M`.
 fn has_tag(path: &str, tag: &str) -> bool {
-    let (path, tag) = (format!("/{}/", path.to_lowercase()), tag.to_lowercase());
+    let path = format!("/{}/", path.to_lowercase());
+    let tag = tag.to_lowercase();
     path.match_indices(&tag).any(|(at, _)| {
         path[..at].ends_with(['-', '.', '_', '/']) && path[at + tag.len()..].starts_with(['-', '.', '/'])
     })

@@ -119,7 +119,8 @@ pub fn locate_mmproj(model: &HubModel) -> Result<Option<PathBuf>> {
 /// Like [`locate_mmproj`], but downloads no weights. The file that `read` gets may have only its header.
 pub fn preview_mmproj<T>(model: &HubModel, read: impl FnOnce(Option<&Path>) -> Result<T>) -> Result<T> {
     let settings = Settings::read(|name| std::env::var_os(name))?;
-    let (repository, folder) = (Repository::new(&settings.cache, &model.repository), tempfile::tempdir()?);
+    let repository = Repository::new(&settings.cache, &model.repository);
+    let folder = tempfile::tempdir()?;
     let commit = repository.commit(&model.revision);
     let tower = |listing: &Listing| preferred_mmproj(listing.files.iter().map(|file| file.path.clone()));
     let is_missing = |listing: Listing| {
@@ -220,7 +221,8 @@ impl Cached {
         if let Some(listing) = repository.listing(&commit) {
             return Self::compare(repository, model, &listing, check);
         }
-        let (snapshot, files) = (repository.snapshot(&commit), repository.files(&commit));
+        let snapshot = repository.snapshot(&commit);
+        let files = repository.files(&commit);
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
         if let Some(parts) = choose(&files, model).ok()? {
             let has_weights = parts.iter().all(|part| files.contains(&part.as_str()));
@@ -237,7 +239,8 @@ impl Cached {
     }
 
     fn compare(repository: &Repository, model: &HubModel, listing: &Listing, check: Check) -> Option<Self> {
-        let (parts, snapshot) = (listing.choose(model).ok()?, repository.snapshot(&listing.commit));
+        let parts = listing.choose(model).ok()?;
+        let snapshot = repository.snapshot(&listing.commit);
         let weights = listing.weights(parts.as_deref(), &snapshot).unwrap_or_default();
         let (path, metadata) = match parts {
             Some(parts) => (snapshot.join(&parts[0]), Vec::new()),

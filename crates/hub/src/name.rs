@@ -31,7 +31,8 @@ impl HubModel {
         };
         let revision = revision.unwrap_or(DEFAULT_REVISION);
         ensure!(is_safe_path(revision), "--revision {revision:?} is not a branch, tag or commit hash");
-        let (tag, overrides) = (tag.map(Into::into), Overrides::default());
+        let tag = tag.map(Into::into);
+        let overrides = Overrides::default();
         Ok(Some(Self { repository: repository.into(), tag, revision: revision.into(), overrides }))
     }
 

@@ -42,7 +42,8 @@ pub(super) struct Watch {
 impl Watch {
     /// Returns the partial files of `blob` if all of them are abandoned.
     pub fn abandoned(&mut self, blob: &Path) -> Option<Vec<PathBuf>> {
-        let (paths, mut has_writer) = (list(blob), false);
+        let paths = list(blob);
+        let mut has_writer = false;
         for path in &paths {
             // Unlike `stat`, `open` bypasses the attribute cache of NFS.
             let metadata = File::open(path).and_then(|file| file.metadata()).or_else(|_| fs::metadata(path));

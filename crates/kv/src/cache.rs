@@ -349,7 +349,8 @@ impl PrefixCache {
 
     /// Checks the index and the LRU lists against the table.
     pub fn check_invariants(&self) -> Result<(), Problem> {
-        let (mut named, mut queued) = (0, [0; 2]);
+        let mut named = 0;
+        let mut queued = [0; 2];
         for (slot, index) in self.slots.iter().zip(0..) {
             let entry = self.table.entry(index).ok_or("the cache is larger than its table")?;
             let is_named = matches!(entry.state, State::Cached | State::Held { named: true, .. });

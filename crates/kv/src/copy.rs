@@ -104,11 +104,13 @@ impl BlockCopier for MemoryCopier {
         host: &HostBlocks,
         pairs: &[(BlockIndex, BlockIndex)],
     ) -> Result<u64, MemoryError> {
-        let (pool, len) = (&self.pool, self.pool.shape().layer_bytes());
+        let pool = &self.pool;
+        let len = self.pool.shape().layer_bytes();
         for &(block, other) in pairs {
             assert!(block < pool.blocks(), "block {block} is outside the pool");
             for layer in host.layers.clone() {
-                let (in_pool, in_host) = (pool.offset(layer, block), host.offset(layer, other));
+                let in_pool = pool.offset(layer, block);
+                let in_host = host.offset(layer, other);
                 let copied = match direction {
                     Direction::IntoPool => host.memory.copy_to(in_host, pool.memory(), in_pool, len),
                     Direction::OutOfPool => pool.memory().copy_to(in_pool, &host.memory, in_host, len),

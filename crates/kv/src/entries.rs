@@ -37,7 +37,8 @@ impl LocalEntries {
     ///
     /// If a block has too few slots.
     pub fn layer(&self, pool: &KvShape, number: usize, index: IndexGroup) -> EntryLayer {
-        let (slots, block_tokens) = (self.layer_slots(pool, index.span), pool.block_tokens as usize);
+        let slots = self.layer_slots(pool, index.span);
+        let block_tokens = pool.block_tokens as usize;
         let first_slot = (pool.layers as usize * block_tokens).checked_sub((number + 1) * slots);
         EntryLayer {
             group: index.number,

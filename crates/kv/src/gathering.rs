@@ -33,7 +33,8 @@ impl GatherChoice {
     }
 
     pub fn record(&mut self, gathered: bool, keys: usize, ns: u64) {
-        let (estimate, measured) = (&mut self.key_ns[usize::from(gathered)], ns as f64 / keys.max(1) as f64);
+        let estimate = &mut self.key_ns[usize::from(gathered)];
+        let measured = ns as f64 / keys.max(1) as f64;
         // A retrial is rare, so it replaces the estimate.
         let is_retrial = self.exchanges.is_multiple_of(RETRIAL_INTERVAL);
         *estimate = Some(estimate.filter(|_| !is_retrial).map_or(measured, |known| measured.min(known * MAX_RISE)));

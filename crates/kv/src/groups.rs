@@ -203,7 +203,8 @@ impl LocalGroups {
         sequences: impl Iterator<Item = u32>,
     ) -> Vec<GroupInput> {
         let state = self.state_blocks().map(|blocks| {
-            let (mut input, count) = (GroupInput::default(), blocks as u32);
+            let mut input = GroupInput::default();
+            let count = blocks as u32;
             for (seq, number) in step.seqs.iter().zip(sequences) {
                 input.add_state(*seq, pool - (number + 1) * count..pool - number * count, std::iter::empty());
             }
@@ -269,11 +270,13 @@ impl LayerGroups {
         let full: Vec<_> = owners().filter(|layer| is_full(layer)).collect();
         let pool_layers = full.len().div_ceil(packed(full[0]));
 
-        let (mut assigned, mut counts) = (Vec::<(LayerAttention, KvLayer)>::new(), [0; 2]);
+        let mut assigned = Vec::<(LayerAttention, KvLayer)>::new();
+        let mut counts = [0; 2];
         for layer in layers {
             let kv = assigned.get(layer.kv).map(|(_, shared)| *shared).unwrap_or_else(|| {
                 let count = &mut counts[usize::from(is_full(layer))];
-                let (ordinal, per_group) = (std::mem::replace(count, *count + 1), pool_layers * packed(layer));
+                let ordinal = std::mem::replace(count, *count + 1);
+                let per_group = pool_layers * packed(layer);
                 KvLayer { group: usize::from(!is_full(layer)) + ordinal / per_group, index: ordinal % per_group }
             });
             assigned.push((LayerAttention { kv: kv.index, ..*layer }, kv));
@@ -335,7 +338,8 @@ impl LayerGroups {
     /// For a hybrid model whose layers of group 0 store one entry for every `ratio(layer)` tokens: lets that many
     /// consecutive ones share a pool layer.
     pub fn with_entries(mut self, ratio: impl Fn(usize) -> usize) -> Self {
-        let (mut last_ratio, mut next_member) = (0, 0);
+        let mut last_ratio = 0;
+        let mut next_member = 0;
         (self.pool_layers, self.members) = (0, vec![0; self.layers.len()]);
         for (layer, (attention, kv)) in self.layers.iter_mut().enumerate() {
             let Some(attention) = attention else { continue };

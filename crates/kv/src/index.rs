@@ -73,7 +73,8 @@ impl IndexKeys {
     /// True if the keys of `span` rBlocks leave room for their [entries](Self::entries).
     fn leave_room(&self, pool: &KvShape, span: usize) -> bool {
         self.entries.is_none_or(|entries| {
-            let (last, page_tiles) = (self.layers * span - 1, pool.layer_bytes() / self.tile_bytes(pool));
+            let last = self.layers * span - 1;
+            let page_tiles = pool.layer_bytes() / self.tile_bytes(pool);
             let end = last / page_tiles * pool.layer_bytes() + (last % page_tiles + 1) * self.tile_bytes(pool);
             end + entries.bytes(pool, span) <= pool.block_bytes()
         })
@@ -123,8 +124,10 @@ impl IndexLayer {
     ///
     /// If its tiles do not fit into a block.
     pub fn new(pool: &KvShape, keys: IndexKeys, index: usize, group: IndexGroup, part: TokenPart) -> Self {
-        let (IndexGroup { number: group, span }, tokens) = (group, pool.block_tokens as usize / keys.pooling);
-        let (tile_bytes, plane_bytes) = (keys.tile_bytes(pool), keys.plane_bytes(pool));
+        let IndexGroup { number: group, span } = group;
+        let tokens = pool.block_tokens as usize / keys.pooling;
+        let tile_bytes = keys.tile_bytes(pool);
+        let plane_bytes = keys.plane_bytes(pool);
         let page_tiles = pool.layer_bytes() / tile_bytes;
         let fits = keys.fit(pool) && span > 0 && (index + 1) * span <= pool.layers as usize * page_tiles;
         assert!(fits, "index keys fit into their block");
@@ -184,14 +187,16 @@ mod tests {
 
     #[test]
     fn gates_take_a_plane_for_each_token_of_a_group_but_the_last() {
-        let (glm, gated) = (KvShape { head_dim: 256, ..latents(11, 16, KvDtype::Bf16) }, keys(11, 4));
+        let glm = KvShape { head_dim: 256, ..latents(11, 16, KvDtype::Bf16) };
+        let gated = keys(11, 4);
         let gated = IndexKeys { pooler: Pooler::Gated, ..gated };
         assert_eq!((gated.tile_bytes(&glm), gated.span(&glm)), (7 * 4 * 256, 2));
     }
 
     #[test]
     fn an_index_block_spans_several_blocks() {
-        let (v32, glm) = (keys(61, 1), keys(21, 1));
+        let v32 = keys(61, 1);
+        let glm = keys(21, 1);
         assert_eq!(v32.tile_bytes(&latents(61, 16, KvDtype::Fp8)), 16 * 132);
         assert_eq!([KvDtype::Fp8, KvDtype::Bf16].map(|dtype| v32.span(&latents(61, 16, dtype))), [4, 4]);
         assert_eq!(glm.span(&latents(78, 16, KvDtype::Fp8)), 14);

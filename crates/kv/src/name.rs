@@ -225,7 +225,8 @@ impl Chain {
         let names = Arc::make_mut(&mut self.names);
         names.reserve(blocks.len());
         for block in blocks {
-            let (index, last) = (names.len(), names.last());
+            let index = names.len();
+            let last = names.last();
             let before = |index: usize| self.images.partition_point(|it| it.tokens.start < index * self.block_tokens);
             let images = self.images[before(index)..before(index + 1)].iter();
             let hash = images.fold(last.map_or(self.root, |last| last.hash), BlockHash::with_image).then(block);
@@ -317,7 +318,8 @@ mod tests {
     #[test]
     fn each_variant_has_a_salt_of_its_own() {
         let variant = |weights, adapter: Option<_>| Variant { weights, adapter: adapter.map(AdapterId) };
-        let (salt, contents) = (Salt::NONE.with(b"tenant"), [None, Some([0; 32]), Some([1; 32])]);
+        let salt = Salt::NONE.with(b"tenant");
+        let contents = [None, Some([0; 32]), Some([1; 32])];
         let salts = contents.iter().flat_map(|weights| contents.map(|adapter| variant(*weights, adapter)));
         let mut salts: Vec<_> = salts.map(|variant| salt.for_variant(variant)).collect();
         assert_eq!(salts[0], salt, "the names of the base model do not change");

@@ -160,7 +160,9 @@ impl KvPool {
     }
 
     fn view(&self, shape: KvShape, store: Store) -> Self {
-        let (table, cache, lent) = (self.table.clone(), self.cache.clone(), self.lent.clone());
+        let table = self.table.clone();
+        let cache = self.cache.clone();
+        let lent = self.lent.clone();
         Self { shape, blocks: self.blocks, store, starts: self.starts.clone(), table, cache, lent }
     }
 
@@ -282,7 +284,8 @@ impl KvPool {
 
     /// Copies one layer of a block to `at` of `to`.
     pub fn copy_layer_to(&self, layer: usize, block: BlockIndex, to: &Memory, at: usize) -> distkv_fabric::Result<()> {
-        let (offset, len) = (self.offset(layer, block), self.shape.layer_bytes());
+        let offset = self.offset(layer, block);
+        let len = self.shape.layer_bytes();
         match &self.store {
             Store::Host(memory) => memory.copy_to(offset, to, at, len),
             Store::Device(memory) => {
@@ -301,7 +304,8 @@ impl KvPool {
         from: &Memory,
         at: usize,
     ) -> distkv_fabric::Result<()> {
-        let (offset, len) = (self.offset(layer, block), self.shape.layer_bytes());
+        let offset = self.offset(layer, block);
+        let len = self.shape.layer_bytes();
         match &self.store {
             Store::Host(memory) => from.copy_to(at, memory, offset, len),
             Store::Device(memory) => {

@@ -144,7 +144,8 @@ impl KvShape {
 
     /// One layer with these heads, in blocks of the default size.
     pub fn of_one_layer(heads: &AttentionShape, dtype: KvDtype) -> Self {
-        let (kv_heads, head_dim) = (heads.kv_heads as u32, heads.stored_head_dim() as u32);
+        let kv_heads = heads.kv_heads as u32;
+        let head_dim = heads.stored_head_dim() as u32;
         Self { layers: 1, kv_heads, head_dim, block_tokens: DEFAULT_BLOCK_TOKENS as u32, dtype }
     }
 
@@ -190,7 +191,8 @@ impl KvShape {
     /// a block. `None` if the block has no such layer.
     pub fn locate(&self, heads: &AttentionShape, index: usize) -> Option<(usize, usize)> {
         let (shape, packed) = self.with_heads(heads.kv_heads, heads.stored_head_dim())?;
-        let (layer, part) = (index / packed as usize, index % packed as usize);
+        let layer = index / packed as usize;
+        let part = index % packed as usize;
         (layer < self.layers as usize).then_some((layer, part * shape.layer_bytes()))
     }
 

@@ -102,9 +102,11 @@ impl SharedPrefixes {
 
     /// Returns false if the rule is against it.
     fn share(&mut self, Step { seqs, runs, rule }: Step<'_>, members: &[usize], part: Range<u32>) -> bool {
-        let (run, count) = (seqs[members[0]].run + part.start, part.end - part.start);
+        let run = seqs[members[0]].run + part.start;
+        let count = part.end - part.start;
         let tokens: usize = runs[run as usize..][..count as usize].iter().map(|run| run.tokens as usize).sum();
-        let (row, rows) = (self.rows.len(), members.iter().map(|&seq| seqs[seq].rows as usize).sum::<usize>());
+        let row = self.rows.len();
+        let rows = members.iter().map(|&seq| seqs[seq].rows as usize).sum::<usize>();
         if tokens < rule.min_tokens || rows < rule.min_rows || row + rows > rule.max_rows {
             return false;
         }
@@ -130,9 +132,12 @@ mod tests {
 
     /// Each sequence has full blocks of 4 tokens, and then a block of its own with its `rows` rows.
     fn step(sequences: &[(Vec<u32>, u32)]) -> (Vec<AttnSeq>, Vec<KvRun>) {
-        let (mut seqs, mut runs, mut row) = (Vec::new(), Vec::new(), 0);
+        let mut seqs = Vec::new();
+        let mut runs = Vec::new();
+        let mut row = 0;
         for (blocks, rows) in sequences {
-            let (position, run) = (4 * blocks.len() as u32, runs.len() as u32);
+            let position = 4 * blocks.len() as u32;
+            let run = runs.len() as u32;
             runs.extend(blocks.iter().zip(0..).map(|(&block, index)| KvRun { block, position: 4 * index, tokens: 4 }));
             runs.push(KvRun { block: 1000 + row, position, tokens: *rows });
             seqs.push(AttnSeq { row, rows: *rows, position, run, runs: runs.len() as u32 - run });

@@ -48,7 +48,8 @@ pub struct Slabs {
 impl Slabs {
     /// The division that gets the most blocks of `shape` out of `limit` blocks of `owner`; `None` if not one fits.
     pub fn plan(owner: &KvPool, shape: KvShape, limit: u32) -> Option<Self> {
-        let (layers, most) = (owner.shape().layers as usize, limit.min(owner.blocks()) as usize);
+        let layers = owner.shape().layers as usize;
+        let most = limit.min(owner.blocks()) as usize;
         let sizes = || std::iter::successors(Some(1), |size| Some(size + 1 + size / 32)).take_while(|it| *it < most);
         let grids = (1..=layers).map(|bands| (bands, (shape.layers as usize).div_ceil(layers / bands)));
         let grids = grids.filter(|&(bands, columns)| bands == 1 || columns <= MAX_COLUMNS);
@@ -62,8 +63,9 @@ impl Slabs {
     }
 
     fn new(owner: &KvPool, shape: KvShape, (bands, columns): (usize, usize), size: usize) -> Option<Self> {
-        let (stride, slab_bytes, page) =
-            (owner.layer_stride(), size * owner.shape().layer_bytes(), shape.layer_bytes());
+        let stride = owner.layer_stride();
+        let slab_bytes = size * owner.shape().layer_bytes();
+        let page = shape.layer_bytes();
         // The starts of layers, bands and slabs are each rounded up to a whole block.
         let layer_roundings = usize::from(shape.layers as usize > columns) + usize::from(bands > 1);
         let roundings = usize::from(stride % page != 0) * layer_roundings + usize::from(slab_bytes % page != 0);
@@ -108,7 +110,8 @@ impl Slabs {
 
     /// The guest's blocks in a slab, ascending.
     pub fn blocks(&self, slab: u32) -> impl Iterator<Item = BlockIndex> + use<> {
-        let (slabs, first) = (*self, self.first_block(slab as usize * self.slab_bytes));
+        let slabs = *self;
+        let first = self.first_block(slab as usize * self.slab_bytes);
         (0..self.bands).flat_map(move |band| {
             let first = slabs.first_block(band * slabs.stride) + first;
             first as BlockIndex..(first + slabs.width) as BlockIndex
@@ -117,7 +120,8 @@ impl Slabs {
 
     /// The slab of one of the guest's [`blocks`](Self::blocks).
     pub fn slab_of(&self, block: BlockIndex) -> u32 {
-        let (block, page) = (block as usize, self.shape.layer_bytes());
+        let block = block as usize;
+        let page = self.shape.layer_bytes();
         let band = self.first_block(block * page / self.stride * self.stride);
         ((block - band) * page / self.slab_bytes) as u32
     }

@@ -41,7 +41,8 @@ impl TokenPart {
             _ => RowSlot { block: NOT_STORED, offset: 0, ..*slot },
         }));
         for seq in step.seqs {
-            let (run, all) = (own.runs.len(), &step.runs[seq.run as usize..][..seq.runs as usize]);
+            let run = own.runs.len();
+            let all = &step.runs[seq.run as usize..][..seq.runs as usize];
             own.runs.extend(all.iter().filter(|run| run.tokens > first).map(|run| KvRun {
                 block: run.block,
                 position: run.position + first,
@@ -121,7 +122,8 @@ impl GroupInput {
 
     /// Adds the rows of `seq`, whose index `blocks` have `tokens` tokens each. The keys before position `stored` exist.
     pub fn add_index(&mut self, seq: AttnSeq, blocks: impl Iterator<Item = BlockIndex>, tokens: u32, stored: u32) {
-        let (run, end) = (self.runs.len(), seq.position + seq.rows);
+        let run = self.runs.len();
+        let end = seq.position + seq.rows;
         let positions = (0..end).step_by(tokens as usize);
         self.runs.extend(blocks.zip(positions).map(|(block, position)| KvRun { block, position, tokens: 1 }));
         let block =

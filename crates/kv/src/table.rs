@@ -105,8 +105,9 @@ impl RBlockTable {
 
     pub fn counts(&self) -> Counts {
         let total = self.len();
-        let (before, free, after) =
-            (self.searched.load(Ordering::Acquire), self.free(), self.searched.load(Ordering::Acquire));
+        let before = self.searched.load(Ordering::Acquire);
+        let free = self.free();
+        let after = self.searched.load(Ordering::Acquire);
         let free = [before, after].into_iter().find(|count| *count != NIL).unwrap_or(free).min(total);
         // The counter can be briefly negative, because it is updated after the entry.
         let cached = (self.cached.0.load(Ordering::Relaxed).cast_signed().max(0) as u32).min(total - free);
@@ -143,7 +144,8 @@ impl RBlockTable {
     /// allocations may fail meanwhile. [`counts`](Self::counts) does not show that. One thread at a time may call it.
     pub fn reserve_where(&self, n: u32, is_wanted: impl Fn(BlockIndex) -> bool, loan: LoanId) -> u32 {
         self.searched.store(self.free(), Ordering::Release);
-        let (mut found, mut others) = (0, None::<Chain>);
+        let mut found = 0;
+        let mut others = None::<Chain>;
         for stack in stacks() {
             while found < n
                 && let Some(Chain { first: block, .. }) = self.pop(stack, 1)
@@ -244,7 +246,8 @@ impl RBlockTable {
 
     /// Applies a transition, where `None` refuses it. Returns the states before and after.
     fn change(&self, block: BlockRef, to: impl Fn(State) -> Option<State>) -> Result<(State, State), TableError> {
-        let (index, mut after) = (block.index, State::Free);
+        let index = block.index;
+        let mut after = State::Free;
         let before = self.swap(index, |entry| {
             if entry.generation != block.generation & GENERATION_MASK {
                 return Err(TableError::Stale { index, now: entry.generation });

@@ -191,7 +191,8 @@ fn three_threads_get_exclusive_access_to_one_block() {
                 assert_eq!(pool.table.release(block), Ok(Released::Freed));
             }
         };
-        let (a, b) = (pool.clone(), pool.clone());
+        let a = pool.clone();
+        let b = pool.clone();
         let threads = [thread::spawn(move || work(1, a)), thread::spawn(move || work(2, b))];
         work(3, pool.clone());
         threads.into_iter().for_each(|t| t.join().unwrap());

@@ -84,7 +84,8 @@ fn random_operations(pool: &Pool, me: u32) {
                 stale.push(block);
             }
             5 | 6 => {
-                let (loan, n) = (LoanId(me * 1000 + step), thread_rng().gen_range(1..4));
+                let loan = LoanId(me * 1000 + step);
+                let n = thread_rng().gen_range(1..4);
                 let Some(blocks) = table.reserve(n, loan) else { continue };
                 blocks.iter().for_each(|block| pool.take(block.index, me));
                 assert!(blocks.len() == n as usize && blocks.iter().all(|b| table.writer(b.index) == Some(loan)));
@@ -143,7 +144,8 @@ fn sharing() {
     let frees = Arc::new(AtomicU32::new(0));
     let threads: Vec<_> = (0..THREADS)
         .map(|me| {
-            let (table, frees) = (table.clone(), frees.clone());
+            let table = table.clone();
+            let frees = frees.clone();
             thread::spawn(move || {
                 for step in 0..6 {
                     if me == 0 && clears && step == 5 {

@@ -423,8 +423,10 @@ impl ModelConfig {
 
     /// What the n-grams of `layer` add to its recurrent state. Their place in the state is left at 0.
     pub fn ngram_state(&self, layer: usize) -> Option<NgramState> {
-        let (ngrams, row_len) = (self.ngrams(layer)?, self.delta_shape()?.value_dim);
-        let (layer, channels) = (StateLayer { first_row: 0, blocks: 0 }, self.stream_width());
+        let ngrams = self.ngrams(layer)?;
+        let row_len = self.delta_shape()?.value_dim;
+        let layer = StateLayer { first_row: 0, blocks: 0 };
+        let channels = self.stream_width();
         Some(NgramState { layer, row_len, channels, taps: ngrams.taps, dilation: ngrams.hash.tokens() })
     }
 
@@ -537,7 +539,8 @@ impl ModelConfig {
 
     /// The distinct RoPEs of the layers, and the index of each layer's among them.
     pub fn position_encoding(&self) -> (PositionEncoding, Vec<usize>) {
-        let (mut ropes, none) = (Vec::new(), Rope { inv_freq: Vec::new(), ..self.rope });
+        let mut ropes = Vec::new();
+        let none = Rope { inv_freq: Vec::new(), ..self.rope };
         let index = |layer: usize| {
             let rope = match self.mixers[layer] {
                 Mixer::Attention(AttentionKind { rope: false, .. }) => &none,

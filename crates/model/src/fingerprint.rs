@@ -85,7 +85,8 @@ pub(super) fn hash_digests(
     weights: &dyn WeightSource,
     digests: impl Fn(Param) -> Option<Vec<blake3::Hash>>,
 ) -> [u8; 32] {
-    let (mut hasher, mut all) = (blake3::Hasher::new_derive_key("distkv model weights v1"), Vec::new());
+    let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
+    let mut all = Vec::new();
     for (position, param) in possible_params(config).enumerate() {
         let Some(RawTensor { dtype, rows, cols, scales, bytes, .. }) = weights.get(param) else { continue };
         let inputs = weights.repack_inputs(param);
@@ -362,7 +363,8 @@ mod tests {
 
     impl WeightSource for OneTensor {
         fn get(&self, param: Param) -> Option<RawTensor<'_>> {
-            let (bytes, cols) = (&self.1[..], self.1.len() / 2);
+            let bytes = &self.1[..];
+            let cols = self.1.len() / 2;
             (param == self.0).then_some(RawTensor {
                 dtype: DType::Bf16,
                 rows: 1,
@@ -414,7 +416,8 @@ mod tests {
 
     #[test]
     fn every_piece_of_a_large_tensor_and_its_role_are_hashed() {
-        let (len, k) = (2 * CHUNK_BYTES + 2, Param::Layer(0, LayerParam::K));
+        let len = 2 * CHUNK_BYTES + 2;
+        let k = Param::Layer(0, LayerParam::K);
         let hash = |param, changed: Option<usize>| {
             let mut bytes = vec![0; len];
             changed.into_iter().for_each(|at| bytes[at] = 1);
@@ -427,12 +430,14 @@ mod tests {
 
     /// Flips the lowest bit of the last element of each tensor in turn.
     fn assert_every_tensor_is_hashed(dir: &Path) {
-        let (path, files) = (dir.join("model.safetensors"), load::open(dir).unwrap());
+        let path = dir.join("model.safetensors");
+        let files = load::open(dir).unwrap();
         let hash = || {
             let weights = crate::safetensors::SafetensorsWeights::open(dir, &files.config, files.params).unwrap();
             hash_weights(&files.config, &weights).unwrap()
         };
-        let (original, bytes) = (hash(), std::fs::read(&path).unwrap());
+        let original = hash();
+        let bytes = std::fs::read(&path).unwrap();
         let file = std::fs::File::options().write(true).open(&path).unwrap();
         // These are validated against the configuration, or not used.
         let ignored = ["weight_shape", "g_idx", "input_scale"];

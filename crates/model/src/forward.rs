@@ -58,9 +58,11 @@ pub(super) struct Weights<D: Device> {
 
 impl<D: Device> Weights<D> {
     pub fn load(loader: &mut Loader<'_, D>) -> Result<Self, LoadError> {
-        let (config, (positions, ropes)) = (loader.config, loader.config.position_encoding());
+        let config = loader.config;
+        let (positions, ropes) = loader.config.position_encoding();
         let share = loader.share;
-        let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
+        let is_first = share.is_first_stage();
+        let is_last = share.is_last_stage();
         let embeds = is_first || config.has_head();
         let head = if config.tied_embeddings { (!embeds).then_some(Param::Embedding) } else { Some(Param::LmHead) };
         // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
@@ -161,7 +163,8 @@ impl<D: Allocator> Scratch<D> {
         [rows, logits]: [usize; 2],
         samples: bool,
     ) -> device::Result<Self> {
-        let (config, logits) = (&share.config, if share.is_last_stage() { logits } else { 0 });
+        let config = &share.config;
+        let logits = if share.is_last_stage() { logits } else { 0 };
         let gathers = samples && share.is_last_stage() && share.tensor_rank().is_some();
         Ok(Self {
             normed: device.buffer(rows, config.hidden)?,
@@ -289,7 +292,8 @@ impl<D: Device> Forward<'_, D> {
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
         let Self { weights, images, gathers_early, .. } = *self;
-        let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
+        let layer = &weights.layers[index];
+        let next = weights.layers.get(index + 1).map(Layer::mixer_input);
         let (mut pass, scratch, mut ranks) = self.mixer_pass(rows, hook);
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
         let MixerPass { device, .. } = pass;

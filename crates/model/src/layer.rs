@@ -49,7 +49,8 @@ impl<D: Device> Layer<D> {
             Some(_) => Ok(None),
             None => loader.optional_norm(at(param)),
         };
-        let (mixer_norm, mixer) = (norm(loader, P::AttentionNorm)?, Mixer::load(loader, index, rope)?);
+        let mixer_norm = norm(loader, P::AttentionNorm)?;
+        let mixer = Mixer::load(loader, index, rope)?;
         let output = Projection::load(loader, [output, P::OBias].map(at), Some(at(P::AttentionPostNorm)))?;
         let norms = [mixer_norm, norm(loader, P::MlpNorm)?];
         Ok(Self {

@@ -78,9 +78,10 @@ impl<'a, D: Device> Loader<'a, D> {
         progress: &'a mut dyn FnMut(u64),
     ) -> Self {
         let config = &share.config;
-        let (groups, buffers) =
-            (config.layer_groups(), LayerBuffers::new(share, source, device.reduces_in_compute_dtype()));
-        let (sites, loaded) = (Sites::default(), 0);
+        let groups = config.layer_groups();
+        let buffers = LayerBuffers::new(share, source, device.reduces_in_compute_dtype());
+        let sites = Sites::default();
+        let loaded = 0;
         Self { device, source, stream, share, config, groups, local_groups, rows, buffers, sites, loaded, progress }
     }
 
@@ -126,7 +127,8 @@ impl<'a, D: Device> Loader<'a, D> {
         let part = |&own: &Param| {
             let param = self.share.locate(own).expect("the parameter was loaded");
             let tensor = self.source.get(param).expect("the parameter was loaded");
-            let (shape, cut) = ((tensor.rows, tensor.cols), self.share.cut(param, &tensor));
+            let shape = (tensor.rows, tensor.cols);
+            let cut = self.share.cut(param, &tensor);
             Part { param, shape, cut, rows: rows.take(), factor: self.kv_factor(own) }
         };
         let parts = params.iter().map(part).collect();
@@ -135,8 +137,10 @@ impl<'a, D: Device> Loader<'a, D> {
 
     /// Registers the site of the LM head, whose matrix is the embedding if they are tied.
     pub fn head_site(&mut self) -> usize {
-        let (model, vocab) = (self.share.model(), self.share.vocab.clone());
-        let (shape, cut) = ((model.vocab, model.hidden), Some(Cut::Rows(vec![vocab])));
+        let model = self.share.model();
+        let vocab = self.share.vocab.clone();
+        let shape = (model.vocab, model.hidden);
+        let cut = Some(Cut::Rows(vec![vocab]));
         self.sites.add(vec![Part { param: Param::LmHead, shape, cut, rows: None, factor: 1.0 }])
     }
 

@@ -80,7 +80,8 @@ pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_
 
 impl Section {
     fn params(&self, config: &ModelConfig) -> Vec<Param> {
-        let (layers, at) = (0..config.layers, |layer| move |param| Param::Layer(layer, param));
+        let layers = 0..config.layers;
+        let at = |layer| move |param| Param::Layer(layer, param);
         match *self {
             Self::Model(params) => params.to_vec(),
             Self::WithExperts(params) => {

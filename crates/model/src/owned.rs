@@ -47,7 +47,8 @@ impl OwnedTensor {
     /// The given rows of `tensor`, one range after another. They stay quantized, unless a range cuts an FP8 scale block.
     pub fn gather(tensor: &RawTensor<'_>, ranges: &[Range<usize>]) -> Self {
         let RawTensor { dtype, cols, .. } = *tensor;
-        let (rows, row_bytes) = (ranges.iter().map(Range::len).sum(), tensor.bytes.len() / tensor.rows);
+        let rows = ranges.iter().map(Range::len).sum();
+        let row_bytes = tensor.bytes.len() / tensor.rows;
         let scales: Option<CowScales<'static>> = match tensor.scales {
             None => None,
             Some(Scales { block: (high, wide), values }) if high >= tensor.rows => {
@@ -119,7 +120,8 @@ mod tests {
     #[test]
     fn gathered_rows_keep_their_values() {
         for (index, tensor) in tensors().iter().enumerate() {
-            let (all, gathered) = (dequantize(&tensor.view()), OwnedTensor::gather(&tensor.view(), &[6..8, 0..2]));
+            let all = dequantize(&tensor.view());
+            let gathered = OwnedTensor::gather(&tensor.view(), &[6..8, 0..2]);
             assert_eq!(dequantize(&gathered.view()), [&all[192..], &all[..64]].concat(), "{index}");
             assert_eq!(gathered.dtype == tensor.dtype, index != 3, "only blocks of 4 rows are cut");
         }

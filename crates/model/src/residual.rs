@@ -92,13 +92,15 @@ impl<D: Device> Projection<D> {
         [weight, bias]: [Param; 2],
         post_norm: Option<Param>,
     ) -> Result<Self, LoadError> {
-        let (linear, bias) = (loader.linear(&[weight])?, loader.optional(&[bias])?);
+        let linear = loader.linear(&[weight])?;
+        let bias = loader.optional(&[bias])?;
         Ok(Self { linear, bias, post_norm: post_norm.map_or(Ok(None), |norm| loader.optional_norm(norm))? })
     }
 
     /// Adds the projection of `x` to the residual stream, and reads that for the `next` block.
     pub fn add(&self, device: &mut D, x: &D::Buffer, stream: &mut Stream<'_, D>, next: Option<Input<'_, D>>) {
-        let (Stream { rows, residual, normed, ranks }, bias) = (&mut *stream, self.bias.as_ref());
+        let Stream { rows, residual, normed, ranks } = &mut *stream;
+        let bias = self.bias.as_ref();
         match (&self.post_norm, &next) {
             (None, Some(Input { norm: Some(norm), may_fuse: true })) if ranks.is_none() && !device.has_adapters() => {
                 return device.linear_add_norm(x, *rows, &self.linear.weight, bias, residual, norm.view(), normed);

@@ -110,11 +110,13 @@ pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: 
             magnitude = attention_factor;
             // The dimension that completes `rotations` rotations over the original context.
             let dimension = |rotations: f64| dim * (original / (rotations * 2.0 * PI)).ln() / (2.0 * theta.ln());
-            let (mut start, mut end) = (dimension(beta_fast), dimension(beta_slow));
+            let mut start = dimension(beta_fast);
+            let mut end = dimension(beta_slow);
             if truncate {
                 (start, end) = (start.floor(), end.ceil());
             }
-            let (start, mut end) = (start.max(0.0), end.min(dim - 1.0));
+            let start = start.max(0.0);
+            let mut end = end.min(dim - 1.0);
             if start == end {
                 end += 0.001;
             }
@@ -174,7 +176,8 @@ mod tests {
     fn longrope_has_separate_long_and_short_factors() {
         let magnitude = longrope_attention_factor(32.0, 4096.0);
         assert!((magnitude - 1.190_238_1).abs() < 1e-6);
-        let (long, short) = (vec![1.0, 4.0], vec![1.0, 2.0]);
+        let long = vec![1.0, 4.0];
+        let short = vec![1.0, 2.0];
         let scaling = RopeScaling::LongRope { long, short, attention_factor: magnitude, original: 4096 };
         let rope = resolve(10_000.0, 4, &scaling, false);
         assert_eq!((rope.inv_freq, rope.magnitude), (vec![1.0, 0.0025], magnitude as f32));

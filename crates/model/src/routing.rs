@@ -15,7 +15,8 @@ pub struct RoutingShape {
 impl RoutingShape {
     /// `None` for a dense model.
     pub fn of(config: &ModelConfig) -> Option<Self> {
-        let (mixture, layers) = (config.mixture.as_ref()?, config.stored_block(config.model_layers()));
+        let mixture = config.mixture.as_ref()?;
+        let layers = config.stored_block(config.model_layers());
         Some(Self { layers, chosen: mixture.routing.chosen, experts: mixture.experts })
     }
 

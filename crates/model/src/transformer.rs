@@ -42,7 +42,8 @@ pub struct StepLimits {
 impl StepLimits {
     /// The bytes of the activations of `share`.
     pub fn activation_bytes(self, share: &Share, source: &dyn WeightSource, buffer_bytes: BufferBytes) -> usize {
-        let (LayerBuffers { scratch, kept, .. }, config) = (declared_buffers(share, source, true), &share.config);
+        let LayerBuffers { scratch, kept, .. } = declared_buffers(share, source, true);
+        let config = &share.config;
         Tally::count(buffer_bytes, |tally| {
             Scratch::new(tally, share, &scratch, [self.rows, self.logits], true)?;
             RowState::new(tally, &kept, config.stream_width(), self.rows)?;
@@ -171,7 +172,8 @@ impl<D: Device> Transformer<D> {
 
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
     pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
-        let (config, rows) = (&self.share.config, self.max_rows.div_ceil(2));
+        let config = &self.share.config;
+        let rows = self.max_rows.div_ceil(2);
         let mut half = RowState::new(device, &self.kept, config.stream_width(), rows)?;
         if self.records_routing() {
             half.reserve_picks(device, config, rows)?;
@@ -204,10 +206,12 @@ impl<D: Device> Transformer<D> {
     /// The experts that the last step has selected, as one [row](RoutingShape) for each of its rows. `halves` has the
     /// number of rows of each half, or of the whole step.
     pub fn routing(&mut self, device: &mut D, halves: impl Iterator<Item = usize>) -> device::Result<Vec<u16>> {
-        let (config, mut routing) = (&self.share.config, Vec::new());
+        let config = &self.share.config;
+        let mut routing = Vec::new();
         let shape @ RoutingShape { chosen, .. } = RoutingShape::of(config).expect("the model has experts");
         for (state, rows) in std::iter::once(&self.state).chain(&self.second_half).zip(halves) {
-            let (first, mut bits) = (routing.len(), vec![0.0; rows * chosen]);
+            let first = routing.len();
+            let mut bits = vec![0.0; rows * chosen];
             routing.resize(first + rows * shape.width(), 0);
             for (layer, picks) in state.picks.iter().enumerate().filter_map(|(layer, it)| Some((layer, it.as_ref()?))) {
                 device.download(picks, rows, &mut bits)?;
@@ -355,7 +359,8 @@ impl<D: Device> Transformer<D> {
         // No rank would embed such a token.
         let is_known = |token: &u32| (*token as usize) < self.share.config.input_vocab() || token & CHOSEN != 0;
         assert!(step.tokens.iter().chain(&step.head.next_tokens).all(is_known), "a token is outside the vocabulary");
-        let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
+        let mut step = *step;
+        let mut own = std::mem::take(&mut self.own_tokens);
         if self.token_part != TokenPart::ALL {
             // Recurrent states have no tokens, and the kernels of index keys find their own.
             let has_windows = matches!(self.local_groups(pool.shape()), LocalGroups::Windows(_));
@@ -395,7 +400,8 @@ impl<D: Device> Transformer<D> {
     fn check(&self, step: &StepInput<'_>, pool: &KvPool) {
         let fits = step.tokens.len() <= self.max_rows && step.logit_rows.len() <= self.max_logits;
         assert!(fits, "step exceeds the row limits");
-        let (needed, local) = (self.groups.local(pool.shape()), self.local_groups(pool.shape()));
+        let needed = self.groups.local(pool.shape());
+        let local = self.local_groups(pool.shape());
         assert!(needed.count() <= local.count(), "the instance's local groups cover those of each stage");
         assert_eq!(step.local_groups.len(), local.inputs(), "a step has an input for each layer group");
     }
@@ -409,8 +415,8 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         // Other ranks' tokens would be embedded as zeros.
         let own = |&token: &u32| (self.share.embedded.start + token as usize % self.share.embedded.len()) as u32;
-        let (tokens, mut alone) =
-            (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.share.tensor_ranks()));
+        let tokens = step.tokens.iter().map(own).collect::<Vec<_>>();
+        let mut alone = Alone::new(self.share.tensor_ranks());
         self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
         // A replayed CUDA graph makes no calls, and has the collectives of the step that captured it.
         if alone.traffic.total() > 0 {
@@ -477,7 +483,8 @@ impl<D: Device> Transformer<D> {
         let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
             return Ok(());
         };
-        let (images, collectives) = (step.images, collectives.map(|c| c as _));
+        let images = step.images;
+        let collectives = collectives.map(|c| c as _);
         let gathers_early = state.picks.is_empty() && weights.gathers_early(rows, logits, step);
         latest.gathers_early = gathers_early;
         let mut pass =
@@ -513,12 +520,13 @@ impl<D: Device> Transformer<D> {
         let Self { weights, scratch, state, second_half, latest, .. } = self;
         latest.begin(step);
         let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
-        let (layers, logits) = (weights.layers.len(), step.logit_rows.len());
+        let layers = weights.layers.len();
+        let logits = step.logit_rows.len();
         hook.select_half(0);
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
-        let (images, gathers_early) =
-            (step.images, states[0].picks.is_empty() && weights.gathers_early(step.tokens.len(), logits, step));
+        let images = step.images;
+        let gathers_early = states[0].picks.is_empty() && weights.gathers_early(step.tokens.len(), logits, step);
         latest.gathers_early = gathers_early;
         let mut pass = Forward {
             weights,
@@ -533,7 +541,8 @@ impl<D: Device> Transformer<D> {
         };
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
-                let (_layer, rows) = (range(c"layer"), half.tokens.len());
+                let _layer = range(c"layer");
+                let rows = half.tokens.len();
                 pass.images = half.images;
                 pass.device.switch_half(number, half, pool, &hook.select_half(number))?;
                 match index.checked_sub(1) {

@@ -19,7 +19,8 @@ pub struct StepWork {
 
 impl StepWork {
     pub fn of(share: &Share, weights: &dyn WeightSource) -> Self {
-        let (model, mut work) = (share.model(), Self::default());
+        let model = share.model();
+        let mut work = Self::default();
         work.selected_share = model.mixture.as_ref().map_or(0.0, |it| it.routing.chosen as f64 / it.experts as f64);
         for param in possible_params(model).filter(|param| !param.is_in_host_memory()) {
             let Some((part, tensor)) = share.part_of(weights, param).zip(model.tensor(param)) else { continue };
@@ -37,8 +38,8 @@ impl StepWork {
         }
         let own_tokens = f64::from(share.token_part().count).recip();
         for layer in 0..share.config.layers {
-            let (MixerWork { key, index_key, sequence }, total) =
-                (share.config.mixers[layer].spec().work(&share.config, layer), &mut work.mixers);
+            let MixerWork { key, index_key, sequence } = share.config.mixers[layer].spec().work(&share.config, layer);
+            let total = &mut work.mixers;
             total.key = total.key + key.times(own_tokens);
             total.index_key = total.index_key + index_key.times(own_tokens);
             total.sequence = total.sequence + sequence;

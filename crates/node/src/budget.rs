@@ -74,7 +74,8 @@ impl Reservation {
 
     /// Waits until the reservation has at least `bytes`.
     pub async fn grow(&self, bytes: usize) -> Result<(), NodeError> {
-        let (deadline, is_large) = (tokio::time::Instant::now() + WAIT, bytes >= self.bytes() + PURGE_BYTES);
+        let deadline = tokio::time::Instant::now() + WAIT;
+        let is_large = bytes >= self.bytes() + PURGE_BYTES;
         loop {
             let freed = self.budget.freed[self.part(bytes)].notified();
             if self.try_grow(bytes) {
@@ -116,8 +117,10 @@ impl Reservation {
 
     fn resize(&self, bytes: usize, is_forced: bool) -> bool {
         let mut used = self.budget.used.lock().unwrap_or_else(PoisonError::into_inner);
-        let (old, mut others) = (self.bytes(), *used);
-        let (from, to) = (self.part(old), self.part(bytes));
+        let old = self.bytes();
+        let mut others = *used;
+        let from = self.part(old);
+        let to = self.part(bytes);
         others[from] -= old;
         let fits = is_forced || others[to] <= self.budget.limit;
         if fits {
@@ -145,7 +148,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_request_may_exceed_the_limit_and_smaller_ones_and_output_pass() {
-        let (budget, large) = (RequestBudget::new(MIN_BYTES), MIN_BYTES / PARTS / 2);
+        let budget = RequestBudget::new(MIN_BYTES);
+        let large = MIN_BYTES / PARTS / 2;
         let [first, second, third, small] = [(); 4].map(|()| budget.open());
         first.grow(large).await.unwrap();
         second.grow(large).await.unwrap();

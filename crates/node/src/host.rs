@@ -78,7 +78,9 @@ impl ModelHost {
         let mut inner = self.lock();
         (inner.list, inner.listing) = (Vec::new(), None);
         for (own, packed, has_changed) in models {
-            let (id, own, packed) = (ModelId::of(&self.key, &own.names[0]), Arc::new(own), inner.shared(packed));
+            let id = ModelId::of(&self.key, &own.names[0]);
+            let own = Arc::new(own);
+            let packed = inner.shared(packed);
             let index = inner.latest.iter().position(|it| it.id == id).unwrap_or(inner.latest.len());
             match inner.latest.get_mut(index) {
                 Some(known) if has_changed => {
@@ -275,7 +277,8 @@ impl Inner {
     /// Takes note of the resident instances' updates.
     fn observe(&mut self) {
         for instance in &self.residents {
-            let (latest, facts) = (&mut self.latest[instance.model], Some(instance.facts()));
+            let latest = &mut self.latest[instance.model];
+            let facts = Some(instance.facts());
             let state = instance.read_updates(|snapshot| Some(snapshot.state.clone()));
             if latest.facts != facts || latest.observed.as_ref().map(Arc::as_ptr) != state.as_ref().map(Arc::as_ptr) {
                 instance

@@ -91,7 +91,8 @@ impl LoadedModel {
 
     pub(crate) fn facts(&self) -> Facts {
         let group = self.updates.as_ref().map(|api| api.updates.group());
-        let (variant, tower) = (group.and_then(|_| self.engine.stats().weights), self.vision.as_ref());
+        let variant = group.and_then(|_| self.engine.stats().weights);
+        let tower = self.vision.as_ref();
         Facts { identity: self.identity, variant, tower: tower.map(|tower| tower.fingerprint()), group }
     }
 }

@@ -123,7 +123,8 @@ impl ApiKeys {
         };
         let salts = Salts { shared: Salt::NONE, of_key, is_client_key: !is_operator };
         let [tenant, ..]: [[u8; 8]; 4] = bytemuck::cast(blake3::derive_key("distkv tenant v1", given.as_bytes()));
-        let (salts, tenant) = (Salts { shared: salts.of(self.separation), ..salts }, u64::from_le_bytes(tenant));
+        let salts = Salts { shared: salts.of(self.separation), ..salts };
+        let tenant = u64::from_le_bytes(tenant);
         Ok(KeyHolder {
             caller: Caller { key, salts, tenant, is_operator },
             name: grant.name.as_deref().or(unnamed).map_or_else(|| format!("key-{:08x}", tenant >> 32), Into::into),
@@ -203,8 +204,11 @@ mod tests {
     fn only_the_keys_of_clients_have_their_own_block_names_by_default() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, LISTED).unwrap();
-        let (hash, file) = (|key: &str| blake3::hash(key.as_bytes()), KeyFile::open(file.path().into()).unwrap());
-        let (operator, default, file) = (Some(hash("operator")), Some(hash("default")), Some(Arc::new(file)));
+        let hash = |key: &str| blake3::hash(key.as_bytes());
+        let file = KeyFile::open(file.path().into()).unwrap();
+        let operator = Some(hash("operator"));
+        let default = Some(hash("default"));
+        let file = Some(Arc::new(file));
         let mut keys = ApiKeys { operator, default, file, ..ApiKeys::default() };
         let all = [CacheSeparation::None, CacheSeparation::ClientKeys, CacheSeparation::AllKeys];
         for (ingress, runner) in all.into_iter().flat_map(|ingress| all.map(|runner| (ingress, runner))) {

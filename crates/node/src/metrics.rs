@@ -207,7 +207,8 @@ pub(crate) fn encode_speculation(
     stats: SpeculationStats,
 ) -> fmt::Result {
     let SpeculationStats { proposals, proposed_tokens, accepted } = stats;
-    let (kind, full) = (ConstCounter::new(0u64).metric_type(), |name| format!("{prefix}spec_decode_num_{name}"));
+    let kind = ConstCounter::new(0u64).metric_type();
+    let full = |name| format!("{prefix}spec_decode_num_{name}");
     for (name, help, value) in [
         ("drafts", "The proposals of speculative decoding that the model has checked.", proposals),
         ("draft_tokens", "The tokens that speculative decoding has proposed.", proposed_tokens),

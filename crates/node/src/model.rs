@@ -90,11 +90,10 @@ impl Model {
             .filter(|site| site.group.is_own)
             .and_then(|site| state.host.index_of(site.id));
         let instance = own.and_then(|model| state.host.resident(model));
-        let (updates, metrics) = (
-            instance.as_ref().and_then(|instance| instance.mark()),
-            instance.as_ref().map(|instance| Arc::downgrade(&instance.monitor.metrics)).unwrap_or_default(),
-        );
-        let (mut pin, mut adapter) = (None, None);
+        let updates = instance.as_ref().and_then(|instance| instance.mark());
+        let metrics = instance.as_ref().map(|instance| Arc::downgrade(&instance.monitor.metrics)).unwrap_or_default();
+        let mut pin = None;
+        let mut adapter = None;
         if let Some(instance) = instance.filter(|_| state.residence.is_fixed) {
             if let Some(name) = target.adapter.as_ref().map(|adapter| &adapter.name) {
                 let found = OptionFuture::from(instance.updates.as_ref().map(|api| api.updates.adapter(name))).await;

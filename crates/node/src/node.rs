@@ -242,7 +242,8 @@ impl Node {
 
     /// That of the instance in the node's first seat, or else the node's.
     pub fn monitor(&self) -> Monitor {
-        let (own, mut residents) = (self.member.id(), self.host.residents().into_iter());
+        let own = self.member.id();
+        let mut residents = self.host.residents().into_iter();
         // After a reload of the list, a node's only model may be in another seat.
         let first = residents.find(|instance| instance.id.node() == own || !self.residence.can_hold_several());
         first.map_or_else(|| self.monitor.clone(), |instance| instance.monitor.clone())

@@ -69,7 +69,8 @@ mod tests {
 
     #[tokio::test]
     async fn work_ends_at_a_checkpoint_once_its_client_has_gone() {
-        let ((report, reports), (resume, resumed)) = (channel(), channel::<()>());
+        let (report, reports) = channel();
+        let (resume, resumed) = channel::<()>();
         let mut work = Box::pin(for_client(move |checkpoint| {
             report.send(checkpoint.pass().is_ok()).unwrap();
             _ = resumed.recv();

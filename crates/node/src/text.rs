@@ -198,7 +198,8 @@ impl TextModel for ModelText {
         add_special: bool,
         purpose: Purpose,
     ) -> anyhow::Result<(Prompt, Vec<PromptImage>)> {
-        let (layout, template) = (self.images.as_ref().context("no vision tower")?, self.chat_template(template)?);
+        let layout = self.images.as_ref().context("no vision tower")?;
+        let template = self.chat_template(template)?;
         Ok(layout.prompt((&template, &self.tokenizer), &self.with_defaults(chat), files, add_special, purpose)?)
     }
 

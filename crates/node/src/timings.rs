@@ -35,7 +35,8 @@ pub fn reason_name(reason: FinishReason) -> &'static str {
 impl Timings {
     /// `arrived` is the arrival time of the HTTP request.
     pub fn new(metrics: Weak<Metrics>, arrived: Instant, prompt_tokens: usize) -> Self {
-        let (submitted, (started, first, last)) = (Instant::now(), Default::default());
+        let submitted = Instant::now();
+        let (started, first, last) = Default::default();
         Self { metrics, arrived, submitted, started, first, last, prompt_tokens, tokens: 0, resumed: 0 }
     }
 

@@ -292,7 +292,8 @@ fn pin_local_hits(s: &mut Sequence, admitted: &[Sequence], memory: &Memory) -> V
         true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.local_need()),
         false => usize::MAX,
     };
-    let (mut cache, reusable) = (memory.pool.cache(), s.reusable());
+    let mut cache = memory.pool.cache();
+    let reusable = s.reusable();
     let leading = &s.chain.names()[..reusable.min(limit)];
     let mut stems = admitted.iter().rev().filter_map(|other| other.blocks.full.stem());
     let inherited = stems.find(|stem| stem.is_hit_of(leading, &cache)).cloned();
@@ -300,7 +301,8 @@ fn pin_local_hits(s: &mut Sequence, admitted: &[Sequence], memory: &Memory) -> V
     if let Some(stem) = inherited.or_else(|| Stem::pin(leading, &memory.pool, &mut cache)) {
         s.blocks.full.begin_with(stem);
     }
-    let (mut tiers, mut previous) = (vec![Some(CacheTier::Main); s.blocks.full.local()], None);
+    let mut tiers = vec![Some(CacheTier::Main); s.blocks.full.local()];
+    let mut previous = None;
     for index in tiers.len()..reusable {
         let hash = &s.chain.names()[index].hash;
         previous = (s.blocks.full.local() < limit).then(|| cache.pin_after(previous, hash)).flatten();

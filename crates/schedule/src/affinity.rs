@@ -98,7 +98,8 @@ impl CacheAffinity {
         }
         let first = s.tokens.len().saturating_sub(s.tokens_of(blocks).start);
         let recompute = locator.prefill_time(first..s.tokens.len()).min(MAX_PATIENCE);
-        let (flow, hash) = (s.params.flow, s.chain.names()[index].hash);
+        let flow = s.params.flow;
+        let hash = s.chain.names()[index].hash;
         self.ended.push_back(Ended { flow, index, hash, blocks, recompute, at: self.now });
     }
 
@@ -116,7 +117,8 @@ impl CacheAffinity {
     /// The blocks that `s`, which has been looked up, must leave to retained contexts. Without those it would leave
     /// `surplus` blocks.
     pub fn retained(&mut self, s: &mut Sequence, surplus: usize, locator: &dyn Locator) -> usize {
-        let (now, retention) = (self.now, (self.pause * PAUSES).max(SHORT_PAUSE));
+        let now = self.now;
+        let retention = (self.pause * PAUSES).max(SHORT_PAUSE);
         let until = |ended: &Ended| ended.at + ended.recompute.min(retention);
         let class = |flow: Flow| (flow.tenant, flow.priority);
         let retained =
@@ -145,18 +147,21 @@ impl CacheAffinity {
         locator: &dyn Locator,
     ) -> Option<Flow> {
         queue.waiting.iter().nth(1)?;
-        let (shares, available) = (queue.shares(admitted), memory.available(admitted));
+        let shares = queue.shares(admitted);
+        let available = memory.available(admitted);
         let head = queue.waiting.head(&shares)?.params.flow;
         let class = queue.waiting.class_mut(head).filter(|s| shares.request(s.params.flow) <= shares.request(head));
         let mut candidates: Vec<_> = class.take(WINDOW).collect();
         // A resident request that can start now is best, and then the one that lacks the fewest tokens.
-        let (mut best, mut best_rank) = (0, (true, usize::MAX));
+        let mut best = 0;
+        let mut best_rank = (true, usize::MAX);
         for (at, s) in candidates.iter().enumerate() {
             // A claim on the cluster's memory is made for the head of the queue.
             if s.precedence.is_starved || s.footprint() > memory.blocks() {
                 break;
             }
-            let (cached, is_resident) = (cached_tokens(s, std::iter::once(&*tiers.main)), is_resident(s, tiers));
+            let cached = cached_tokens(s, std::iter::once(&*tiers.main));
+            let is_resident = is_resident(s, tiers);
             let rank = (!is_resident || s.footprint() > available, s.tokens.len() - cached);
             if at == 0 || is_resident && rank < best_rank {
                 (best, best_rank) = (at, rank);

@@ -43,7 +43,9 @@ fn an_interactive_request_takes_the_places_and_the_memory_of_background_ones_at_
 #[test]
 fn background_rows_add_a_small_share_to_interactive_decodes() {
     let config = SchedulerConfig { free_rows: 32, ..World::config() };
-    let (mut world, step_ns, row_ns) = (World::with(config, 512, 0), 1e7, 1e5);
+    let mut world = World::with(config, 512, 0);
+    let step_ns = 1e7;
+    let row_ns = 1e5;
     (1..=6).for_each(|id| add_background(&mut world, id, 100, 300));
     world.add(7, 10, 400);
     let mut background = 0;

@@ -162,7 +162,8 @@ impl Batcher {
     fn add_background_prefill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
         let prompts = (0..admitted.len()).filter(|at| admitted[*at].is_background() && can_prefill(&admitted[*at]));
         let Some(index) = prompts.min_by_key(|at| admitted[*at].remaining()) else { return };
-        let (next, most) = (admitted[index].next(), self.background_chunk());
+        let next = admitted[index].next();
+        let most = self.background_chunk();
         // The device pads a step to a multiple of that size.
         let wanted = (most - batch.tokens.len() % most).min(self.config.max_rows - batch.tokens.len()).min(next.len());
         if wanted > 0 && self.slack.spend(self.timer.ns_of(next.start..next.start + wanted)) {
@@ -243,7 +244,8 @@ impl Batcher {
         if let Some(overdue) = self.overdue_image.take() {
             self.order.sort_by_key(|prefill| admitted[prefill.index].id != overdue);
         }
-        let (decoding, mut times) = (batch.tokens.len(), (0.0, 0.0));
+        let decoding = batch.tokens.len();
+        let mut times = (0.0, 0.0);
         let mut budget = self.limits.rows.min(self.config.max_rows - decoding);
         if let Some((allowance, first)) = allowance.zip(self.order.first()) {
             budget = budget.min(self.timer.unpadded_rows(&allowance, admitted[first.index].next().start, decoding));
@@ -251,7 +253,8 @@ impl Batcher {
         // With a time limit, the oldest prompt gets whole steps instead.
         let mut kept = if allowance.is_some() { 0 } else { budget / 4 };
         for at in 0..self.order.len() {
-            let (index, is_first) = (self.order[at].index, batch.tokens.len() == decoding);
+            let index = self.order[at].index;
+            let is_first = batch.tokens.len() == decoding;
             if Some(index) == oldest {
                 kept = 0;
             }
@@ -269,7 +272,8 @@ impl Batcher {
                 }
                 added
             } else {
-                let (wanted, s) = (timely.min(budget - kept), &admitted[index]);
+                let wanted = timely.min(budget - kept);
+                let s = &admitted[index];
                 // A chunk that is sized by time may end within a block, or steps would differ by the time of one.
                 let spare = if allowance.is_some() && wanted > 0 { s.block_tokens() } else { 0 };
                 let limit = rows_that_fit(s, self.config.chunk_rows.min(wanted + spare), admitted, memory);
@@ -323,7 +327,8 @@ impl Batcher {
     /// How many of the `ready` decodes a step takes: at most an equal share of all, and few enough to leave some for
     /// each step that can follow at once.
     fn decode_share(&self, ready: usize, admitted: &[Sequence]) -> usize {
-        let (stages, all) = (self.chunk.stages, ready + admitted.iter().filter(|s| s.awaits_stages()).count());
+        let stages = self.chunk.stages;
+        let all = ready + admitted.iter().filter(|s| s.awaits_stages()).count();
         let oldest = admitted.iter().filter_map(|s| s.progress.flight.oldest()).min();
         let in_flight = oldest.map_or(0, |oldest| (self.serial + 1 - oldest) as usize);
         all.div_ceil(stages).min(ready.div_ceil(stages.saturating_sub(in_flight).max(1)))
@@ -352,8 +357,11 @@ impl Batcher {
     /// `wanted`. Returns their number.
     fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, [limit, wanted]: [usize; 2], memory: &Memory) -> usize {
         let size = s.block_tokens();
-        let (next, fills_gap, decoding) = (s.next(), !s.progress.gaps.is_empty(), s.is_decoding());
-        let (start, scores) = (next.start, s.scores_next());
+        let next = s.next();
+        let fills_gap = !s.progress.gaps.is_empty();
+        let decoding = s.is_decoding();
+        let start = next.start;
+        let scores = s.scores_next();
         let is_on_device = scores
             && self.config.scores_on_device
             && s.params.prompt_logprobs.is_some_and(|alternatives| alternatives <= MAX_DEVICE_ALTERNATIVES);
@@ -402,7 +410,8 @@ impl Batcher {
         s.progress.begin_step(start..end);
         s.lookup.lift_limit();
         let ends = !fills_gap && end == s.tokens.len();
-        let (known, end) = (start..end, end + proposal.len());
+        let known = start..end;
+        let end = end + proposal.len();
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
         batch.tokens.extend(s.tokens.range(known).iter().chain(&proposal));
         for position in start..end {
@@ -411,7 +420,8 @@ impl Batcher {
         }
         let run = batch.runs.len() as u32;
         s.blocks.full.add_local_runs(end, &mut batch.runs);
-        let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
+        let position = start as u32;
+        let runs = batch.runs.len() as u32 - run;
         let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
         batch.seqs.push(seq);
         s.blocks.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
@@ -423,7 +433,8 @@ impl Batcher {
         } else if ends {
             batch.logit_rows.push(rows.end - 1);
         }
-        let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
+        let logits = first_logit..batch.logit_rows.len() as u32;
+        let repeats = fills_gap && s.progress.has_lost_tokens();
         let received = start.saturating_sub(s.progress.scheduled()) as u32;
         batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
         if let Some(kind) = memory.mode.head {
@@ -464,7 +475,8 @@ fn can_prefill(s: &Sequence) -> bool {
 /// Moves the end of the chunk `tokens` so that it has only encoded images, and cuts no bidirectional one. The step has
 /// `spare_rows` left.
 fn end_for_images(s: &Sequence, tokens: Range<usize>, spare_rows: usize, memory: &Memory) -> usize {
-    let (start, end) = (tokens.start, s.images.computable(tokens));
+    let start = tokens.start;
+    let end = s.images.computable(tokens);
     match s.images.cut_by(end).filter(|_| end > start) {
         None => end,
         Some(image) if image.start > start => image.start,
@@ -481,7 +493,8 @@ fn rows_that_fit(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memo
     }
     let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();
     let claimed = if memory.is_backfill(s) { memory.hold() } else { 0 };
-    let (size, start) = (s.block_tokens(), s.next().start);
+    let size = s.block_tokens();
+    let start = s.next().start;
     let free = memory.pool.obtainable().saturating_sub(others + claimed);
     let mut needed = 0;
     let too_many = (start / size..(start + rows).div_ceil(size)).find(|&index| {

@@ -32,7 +32,8 @@ pub struct BlockMap {
 
 impl BlockMap {
     pub(super) fn new(groups: LocalGroups, block_tokens: usize, prompt_tokens: usize) -> Self {
-        let (full, local) = (BlockTable::new(block_tokens), LocalTable::new(groups, block_tokens, prompt_tokens));
+        let full = BlockTable::new(block_tokens);
+        let local = LocalTable::new(groups, block_tokens, prompt_tokens);
         Self {
             full,
             local,

@@ -53,7 +53,8 @@ impl HeldLoan {
     /// A new loan. `pinned_at` is empty for reserved blocks, or gives the sequence index of each cached block.
     pub fn new(creditor: InstanceId, loan: LoanId, epoch: u32, blocks: Vec<BlockIndex>, pinned_at: Vec<u32>) -> Self {
         assert!(pinned_at.is_empty() || pinned_at.len() == blocks.len());
-        let (placed, pinned) = (pinned_at.len(), !pinned_at.is_empty());
+        let placed = pinned_at.len();
+        let pinned = !pinned_at.is_empty();
         Self { creditor, loan, epoch, blocks, placed, indices: pinned_at, role: Role::Primary, pinned }
     }
 
@@ -230,8 +231,10 @@ impl BlockTable {
 
     /// Appends the part of the first `tokens` tokens that the local device attends to, in token order.
     pub fn add_local_runs(&self, tokens: usize, runs: &mut Vec<KvRun>) {
-        let (size, stem) = (self.block_tokens, self.stem.as_deref().map_or(&[][..], Stem::runs));
-        let (first, blocks) = (runs.len(), tokens.div_ceil(size));
+        let size = self.block_tokens;
+        let stem = self.stem.as_deref().map_or(&[][..], Stem::runs);
+        let first = runs.len();
+        let blocks = tokens.div_ceil(size);
         runs.extend_from_slice(&stem[..stem.len().min(blocks)]);
         let slots = self.slots[..self.slots.len().min(blocks.saturating_sub(stem.len()))].iter().enumerate();
         let run = |at: usize, block| KvRun { block, position: ((stem.len() + at) * size) as u32, tokens: size as u32 };
@@ -306,7 +309,8 @@ impl BlockTable {
         let Some(loan) = self.loans.iter_mut().filter(|loan| suits(loan) && loan.unassigned() > 0).min_by(order) else {
             return [None; 2];
         };
-        let (offset, first) = (loan.indices.len(), take(loan));
+        let offset = loan.indices.len();
+        let first = take(loan);
         let continues = |loan: &HeldLoan| loan.mirrors(first.0).is_some_and(|at| at + loan.indices.len() == offset);
         [Some(first), self.loans.iter_mut().find(|loan| continues(loan) && loan.unassigned() > 0).map(take)]
     }
@@ -319,7 +323,8 @@ impl BlockTable {
         let assigned: usize = loans.clone().map(|loan| loan.indices.len()).sum();
         // Local capacity beyond the largest loan is used last: every layer waits for the holder of the most keys.
         let largest = loans.clone().map(|loan| loan.blocks.len()).max().unwrap_or(0);
-        let (own, kept) = (total.saturating_sub(lent).min(largest), divided.saturating_sub(assigned));
+        let own = total.saturating_sub(lent).min(largest);
+        let kept = divided.saturating_sub(assigned);
         let in_stripe = loans.clone().any(|loan| loan.unassigned() > 0 && !loan.indices.len().is_multiple_of(STRIPE));
         kept < own && !in_stripe && (!kept.is_multiple_of(STRIPE) || kept * lent < assigned * own)
     }
@@ -411,7 +416,8 @@ impl BlockTable {
 
     /// Like [`truncate_loan`](Self::truncate_loan), but the `pinned` loans take over blocks that are cut off.
     pub(super) fn replace_end(&mut self, key: LoanKey, keep: usize, pinned: Vec<HeldLoan>) -> Vec<(LoanKey, usize)> {
-        let (mut changed, mut returned) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut returned = Vec::new();
         for loan in &mut self.loans {
             let first = if loan.key() == key { Some(0) } else { loan.mirrors(key) };
             let Some(keep) = first.map(|first| keep.saturating_sub(first)) else { continue };
@@ -435,7 +441,8 @@ impl BlockTable {
 
     /// Takes out everything.
     pub(super) fn clear(&mut self) -> Cleared {
-        let (first, loans) = (self.shared(), std::mem::take(&mut self.loans));
+        let first = self.shared();
+        let loans = std::mem::take(&mut self.loans);
         let stem = self.stem.take().and_then(Stem::leave).unwrap_or_default().into_iter().map(Some);
         (self.local, self.held) = (0, 0);
         Cleared { first, blocks: stem.chain(self.slots.drain(..).map(|slot| slot.local)).collect(), loans }

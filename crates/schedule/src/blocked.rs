@@ -21,7 +21,8 @@ pub(super) struct Blocked {
 impl Blocked {
     /// Other threads release blocks too, so `available` must have been read before the attempt that has failed.
     pub fn new(available: usize, queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Self {
-        let (head, report) = (head(queue, admitted), memory.reported.clone());
+        let head = head(queue, admitted);
+        let report = memory.reported.clone();
         Self { head, admitted: admitted.len(), available, holds: holds(memory), report, reports: None }
     }
 

@@ -200,7 +200,8 @@ fn a_load_waits_for_write_back_before_it_evicts() {
 fn the_host_tier_first_evicts_what_the_main_pool_has_loaded() {
     let mut world = World::new(16, 0);
     let host = Arc::new(KvPool::new(*world.pool.shape(), 16).unwrap());
-    let (other, loaded) = (names(&(1000..1096).collect::<Vec<_>>()), names(&prompt(160)));
+    let other = names(&(1000..1096).collect::<Vec<_>>());
+    let loaded = names(&prompt(160));
     for &name in other.iter().chain(&loaded) {
         let mut cache = host.cache();
         let block = cache.allocate().unwrap();
@@ -220,7 +221,8 @@ fn the_host_tier_first_evicts_what_the_main_pool_has_loaded() {
 fn a_checkpoint_is_loaded_first_so_that_a_step_can_overlap_with_the_rest() {
     let windows = Windows { groups: 1, tokens: 32 };
     for (groups, checkpoint) in [(LocalGroups::State(1), 7..8), (LocalGroups::Windows(windows), 6..8)] {
-        let (mut world, names) = (World::new(32, 0), names(&prompt(160)));
+        let mut world = World::new(32, 0);
+        let names = names(&prompt(160));
         let host = Arc::new(KvPool::new(*world.pool.shape(), 16).unwrap());
         let checkpoint: Vec<_> = names[checkpoint].iter().map(|name| name.in_group(1)).collect();
         for &name in names.iter().chain(&checkpoint) {
@@ -333,7 +335,8 @@ fn cached_blocks_that_do_not_fit_pass_through_the_pool_to_creditors() {
 
 #[test]
 fn a_load_that_alternates_with_spills_for_minutes_is_not_stuck() {
-    let (mut world, mut watchdog) = (borrowing_world_with_peers(4), Watchdog::default());
+    let mut world = borrowing_world_with_peers(4);
+    let mut watchdog = Watchdog::default();
     world.add_tokens(1, prompt(6000), 2);
     let mut waited_for_write_back = Duration::ZERO;
     while world.scheduler.stats().steps == 0 {
@@ -400,7 +403,8 @@ fn a_long_prefill_is_announced_until_it_is_nearly_done_or_cancelled() {
             self.0.send(prefills.iter().map(|names| names.len()).collect()).unwrap();
         }
     }
-    let (mut world, (sender, announced)) = (World::new(200, 0), channel());
+    let mut world = World::new(200, 0);
+    let (sender, announced) = channel();
     let tiers = Tiers::single(Arc::clone(&world.pool));
     world.scheduler = Scheduler::new(World::config(), tiers, b"test", Box::new(Listener(sender)));
     [(1, 100), (2, 1000), (3, 800)].into_iter().for_each(|(id, tokens)| world.add(id, tokens, 2));

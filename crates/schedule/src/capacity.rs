@@ -50,7 +50,8 @@ impl Capacity {
         if tokens <= self.tokens() {
             return Ok(());
         }
-        let (length, local) = (tokens.div_ceil(self.block_tokens), self.local);
+        let length = tokens.div_ceil(self.block_tokens);
+        let local = self.local;
         let unlendable = self.unlendable(length);
         let need = length + unlendable;
         Err(match (self.lendable, self.groups) {

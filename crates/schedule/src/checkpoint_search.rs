@@ -25,7 +25,8 @@ pub(super) enum Next {
 
 /// `s` has all the full-attention blocks that it could get, except for those that the sources of `plan` list.
 pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
-    let (size, mut gaps) = (s.block_tokens(), s.progress.gaps.clone());
+    let size = s.block_tokens();
+    let mut gaps = s.progress.gaps.clone();
     let listed = plan.sources.iter().flat_map(|(_, ranges)| ranges);
     listed.for_each(|blocks| gaps.remove(blocks.start * size..blocks.end * size));
     if let Some(gap) = gaps.first().filter(|_| !s.blocks.local.allows_gaps()) {
@@ -110,7 +111,8 @@ fn on_this_node(names: impl Iterator<Item = BlockName>, tiers: &Tiers) -> Vec<bo
 
 /// The length of the longest prefix of `names` whose checkpoint is in this node's tiers.
 fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
-    let (groups, mut names) = (s.blocks.local.groups(), names);
+    let groups = s.blocks.local.groups();
+    let mut names = names;
     if let LocalTable::Index(table) | LocalTable::Both(_, table) = &s.blocks.local {
         let spans = on_this_node(table.names(names), tiers).into_iter().take_while(|found| *found).count();
         names = &names[..spans * table.span()];
@@ -130,7 +132,8 @@ fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usi
             .rfind(|&(length, found)| found && is_whole(length))
             .map_or(0, |(length, _)| length);
     }
-    let (mut longest, mut run_start) = (0, 0);
+    let mut longest = 0;
+    let mut run_start = 0;
     for (index, found) in on_this_node(in_groups(names, groups), tiers).chunks(groups).enumerate() {
         if found.contains(&false) {
             run_start = index + 1;

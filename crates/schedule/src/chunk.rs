@@ -31,7 +31,8 @@ impl Chunk {
     /// than their completions would pile up. If at least half as many prompts wait as sequences decode, prefill gets a
     /// full chunk, which delays the decodes once instead of in dozens of steps.
     pub fn budget(&self, running: usize, waiting: usize, left: usize) -> usize {
-        let (free, most) = (self.free, self.most);
+        let free = self.free;
+        let most = self.most;
         if free == 0 {
             return most;
         }

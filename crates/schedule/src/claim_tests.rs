@@ -50,7 +50,8 @@ fn lend(world: &mut World, blocks: usize) {
 
 /// Surveys the world for `duration`, with an iteration before each survey.
 fn watch(world: &mut World, watchdog: &mut Watchdog, duration: Duration) -> Vec<Waiter> {
-    let (end, mut waiters) = (world.now + duration, Vec::new());
+    let end = world.now + duration;
+    let mut waiters = Vec::new();
     while world.now < end {
         world.now += Duration::from_millis(250);
         world.step();
@@ -179,7 +180,8 @@ fn every_waiting_request_names_what_it_waits_for() {
 
 #[test]
 fn a_wait_is_stuck_only_after_a_minute_without_a_live_owner() {
-    let (mut world, mut watchdog) = (starved(), Watchdog::default());
+    let mut world = starved();
+    let mut watchdog = Watchdog::default();
     add(&mut world, 11, 16, 1);
     let mut stuck = |world: &mut World, duration| -> Vec<_> {
         watch(world, &mut watchdog, duration).iter().map(|waiter| waiter.is_stuck).collect()
@@ -195,7 +197,8 @@ fn a_wait_is_stuck_only_after_a_minute_without_a_live_owner() {
 
 #[test]
 fn a_forgotten_loan_request_is_stuck_while_others_run_but_a_long_step_is_not() {
-    let (mut world, mut watchdog) = (World::new(64, 100), Watchdog::default());
+    let mut world = World::new(64, 100);
+    let mut watchdog = Watchdog::default();
     add(&mut world, 1, 16, 400);
     world.step();
     add(&mut world, 2, 1600, 2);

@@ -119,6 +119,7 @@ pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> 
     let urgent = starved.or_else(deferred).map(|s| (s, if waits_for_loans(s, memory) { 0 } else { excess(s, memory) }));
     let (s, blocks) = urgent.or_else(|| oversized::wanted(queue, admitted, memory))?;
     let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
-    let (blocks, of) = (count(blocks), count(memory.main_reach() - memory.blocks()));
+    let blocks = count(blocks);
+    let of = count(memory.main_reach() - memory.blocks());
     Some(Claim { seniority: s.params.flow.seniority(), blocks, of, is_urgent: urgent.is_some() })
 }

@@ -122,7 +122,8 @@ impl EncoderQueue {
     pub fn add(&mut self, now: Duration, job: SeqId, flow: Flow, lengths: Vec<u32>) {
         assert!(!lengths.is_empty() && !self.jobs.contains_key(&job), "job {job} is empty or repeated");
         let alike = self.tenants.iter().filter(|(tenant, _)| is_background(**tenant) == flow.is_background());
-        let ((rows, pairs), fewest) = (work(&lengths), alike.map(|(_, tenant)| tenant.rows).min());
+        let (rows, pairs) = work(&lengths);
+        let fewest = alike.map(|(_, tenant)| tenant.rows).min();
         self.backlog = (self.backlog.0 + rows, self.backlog.1 + pairs);
         // A tenant gains nothing from having been absent.
         let newcomer = || Tenant { rows: fewest.unwrap_or(0), ..Tenant::default() };
@@ -153,7 +154,8 @@ impl EncoderQueue {
 
     /// Takes the inputs of the next step out of the queue. Returns `None` if it is empty.
     pub fn next_step(&mut self, now: Duration) -> Option<EncoderStep> {
-        let (mut step, mut inputs) = (EncoderStep::default(), 0);
+        let mut step = EncoderStep::default();
+        let mut inputs = 0;
         let max_rows = self.timely_rows().min(if self.has_busy_neighbor { SHARED_ROWS } else { usize::MAX });
         // Background jobs get only the steps that no others need.
         let is_idle = self.tenants.keys().all(|tenant| is_background(*tenant));
@@ -171,7 +173,8 @@ impl EncoderQueue {
             tenant.rows += rows;
             tenant.clock += rows.div_ceil(tenant.requests.len() as u64);
             (job.next, job.since) = (job.next + 1, now);
-            let (end, is_last) = (job.next, job.next == job.lengths.len());
+            let end = job.next;
+            let is_last = job.next == job.lengths.len();
             match step.items.iter_mut().rfind(|item| item.job == id) {
                 Some(item) => (item.inputs.end, item.is_last) = (end, is_last),
                 None => step.items.push(EncoderItem { job: id, inputs: end - 1..end, is_last }),
@@ -216,7 +219,8 @@ impl EncoderQueue {
     pub fn waiters(&self, now: Duration) -> Vec<Waiter> {
         let waiter = |(&seq, job): (&SeqId, &Job)| {
             let waited = Some(now.saturating_sub(job.since)).filter(|waited| *waited >= REPORTED_AFTER)?;
-            let (tokens, wait) = (work(&job.lengths).0 as usize, if job.next == 0 { Wait::Queue } else { Wait::Rows });
+            let tokens = work(&job.lengths).0 as usize;
+            let wait = if job.next == 0 { Wait::Queue } else { Wait::Rows };
             Some(Waiter { seq, tokens, wait, borrowing: None, waited, is_stuck: false })
         };
         let mut waiters = Vec::from_iter(self.jobs.iter().filter_map(waiter));

@@ -97,7 +97,8 @@ fn steps_are_short_while_a_neighbor_has_work() {
 
 #[test]
 fn long_waits_are_reported() {
-    let (mut queue, at) = (queue(10), Duration::from_secs);
+    let mut queue = queue(10);
+    let at = Duration::from_secs;
     queue.add(at(0), 1, flow(0, 1), vec![10; 2]);
     queue.add(at(1), 2, flow(0, 2), vec![30]);
     queue.next_step(at(2));
@@ -109,7 +110,9 @@ fn long_waits_are_reported() {
 
 #[test]
 fn every_input_is_computed_once_and_in_order_unless_its_job_is_removed() {
-    let (mut rng, mut queue, mut left) = (ChaCha8Rng::seed_from_u64(1), queue(64), BTreeMap::new());
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut queue = queue(64);
+    let mut left = BTreeMap::new();
     for job in 0.. {
         if job < 2000 && rng.random_bool(0.3) {
             let lengths = Vec::from_iter((0..rng.random_range(1..12)).map(|_| rng.random_range(1..80)));

@@ -39,7 +39,8 @@ fn an_instance_that_cannot_have_helpers_says_why_at_its_first_long_prompt() {
 #[test]
 fn prompt_logprobs_rule_out_the_prefix_cache_and_with_few_rows_of_logits_also_helpers() {
     let config = SchedulerConfig { share_prompts: SharePrompts::From(500), ..World::config() }.sized(64, 2);
-    let (mut world, prompt) = (World::with(config, 200, 400), (0..1000).collect());
+    let mut world = World::with(config, 200, 400);
+    let prompt = (0..1000).collect();
     world.scheduler.add(NewSequence { id: 1, prompt, limit: 1002, prompt_logprobs: Some(0), ..NewSequence::default() });
     world.step();
     assert_eq!(noted(&world), [exclusions::HELPERS_PROMPT_LOGITS, exclusions::CACHE_PROMPT_LOGITS]);

@@ -25,7 +25,8 @@ fn own(id: SeqId) -> Flow {
 
 fn add(world: &mut World, ids: Range<SeqId>, flow: impl Fn(SeqId) -> Flow, prompt: usize, generate: usize) {
     for id in ids {
-        let (limit, prompt) = (prompt + generate, (0..prompt as u32).map(|i| i * 31 + id as u32 * 7).collect());
+        let limit = prompt + generate;
+        let prompt = (0..prompt as u32).map(|i| i * 31 + id as u32 * 7).collect();
         world.scheduler.add(NewSequence { id, prompt, limit, flow: flow(id), ..NewSequence::default() });
     }
 }
@@ -194,7 +195,8 @@ fn lack_of_memory_preempts_the_largest_share_or_the_lowest_priority() {
 fn single_requests_are_scheduled_exactly_as_one_fifo_flow() {
     for seed in 0..20 {
         let run = |flow: fn(SeqId) -> Flow| {
-            let (mut world, mut rng) = (World::new(40, 20), ChaCha8Rng::seed_from_u64(seed));
+            let mut world = World::new(40, 20);
+            let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let mut steps = Vec::new();
             for id in 0..150 {
                 if id < 40 {

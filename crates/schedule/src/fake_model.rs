@@ -186,7 +186,8 @@ impl World {
     pub fn tell(&mut self) {
         let lendable: usize = self.lenders.values().sum();
         let lent: usize = self.loans.values().filter(|l| l.alive).map(|l| l.bytes.len()).sum();
-        let (free, cap) = (lendable, lendable + lent);
+        let free = lendable;
+        let cap = lendable + lent;
         // Loans cost next to nothing, so that sequences take them wherever they can.
         let free_of_charge = |(pool, blocks): (&InstanceId, &usize)| late(offer(*pool, *blocks, 0.0), 0.0);
         let market = Market { prefill_row_ns: 0.0, ..market(self.lenders.iter().map(free_of_charge)) };
@@ -267,7 +268,8 @@ impl World {
         if lenders.iter().map(|(n, _)| n).sum::<usize>() < blocks {
             return None;
         }
-        let (mut left, mut loans) = (blocks, Vec::new());
+        let mut left = blocks;
+        let mut loans = Vec::new();
         while left > 0 {
             let (free, lender) = lenders.pop().unwrap();
             let count = free.min(left);
@@ -421,7 +423,8 @@ impl World {
         self.encode_images();
         self.finish_masks();
         self.scheduler.poll_batch(Duration::ZERO, batch);
-        let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
+        let chosen = std::mem::take(&mut self.chosen);
+        let previous = std::mem::take(&mut self.uncommitted);
         self.scheduler.commit(&previous);
         chosen.iter().for_each(|&(seq, token)| self.scheduler.handle(Event::Token(seq, token)));
         if batch.is_empty() && !previous.is_empty() {
@@ -567,7 +570,8 @@ impl World {
                 continue;
             }
             assert!(seq.progress.gaps.is_empty() && !item.logits.is_empty());
-            let (token, limit) = (answer(&seq.tokens.to_vec()), seq.params.limit);
+            let token = answer(&seq.tokens.to_vec());
+            let limit = seq.params.limit;
             if seq.tokens.len() + 1 >= limit {
                 let seq = self.scheduler.remove(item.seq).unwrap();
                 for i in seq.params.prompt_len..seq.tokens.len() {
@@ -648,7 +652,8 @@ pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>
     let count = chance.random_range(1..9);
     let mut whole = BTreeMap::new();
     for id in 1..=count {
-        let (prompt, generate): (usize, usize) = (chance.random_range(1..700), chance.random_range(2..80));
+        let prompt: usize = chance.random_range(1..700);
+        let generate: usize = chance.random_range(2..80);
         // Some prompts share a prefix.
         let start = if chance.random_bool(0.3) { 0 } else { id };
         whole.insert(id, (prompt + generate).div_ceil(SIZE) + 1);
@@ -682,7 +687,8 @@ pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
     let rate = [0.0, 0.05][chance.random_range(0..2)];
     for id in 1..=24 {
         // Later arrivals tend to have the better claim.
-        let (tenant, request) = (chance.random_range(0..=id / 12), chance.random_range(0..=id / 8));
+        let tenant = chance.random_range(0..=id / 12);
+        let request = chance.random_range(0..=id / 8);
         let flow = Flow { tenant, priority: -chance.random_range(0..=id as i64 / 16), request, arrived_us: 0 };
         let prompt = World::prompt(if chance.random_bool(0.3) { 0 } else { id }, chance.random_range(1..100));
         let limit = prompt.len() + chance.random_range(10..40);

@@ -57,7 +57,8 @@ fn half(step: &StepInput<'_>, rows: Range<u32>) -> Half {
         let mut group = GroupInput { slots, ..GroupInput::default() };
         for seq in whole.seqs {
             let Some(part) = intersect(&(seq.row..seq.row + seq.rows), &rows) else { continue };
-            let (position, count) = (seq.position + (part.start - seq.row), part.end - part.start);
+            let position = seq.position + (part.start - seq.row);
+            let count = part.end - part.start;
             // Later positions are not written yet, and masking does not remove a NaN.
             let written = |run: &KvRun| {
                 let tokens = run.tokens.min((position + count).saturating_sub(run.position));

@@ -48,8 +48,10 @@ fn assign_saved_rows(admitted: &mut [Sequence]) {
 
 /// Adds the head's part of the last item of `batch`, which belongs to `s`.
 pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
-    let (item, first_saved) = (batch.items.last().expect("there is an item"), s.progress.first_saved);
-    let (start, first_saved) = (item.position as usize, first_saved.expect("an admitted sequence has saved rows"));
+    let item = batch.items.last().expect("there is an item");
+    let first_saved = s.progress.first_saved;
+    let start = item.position as usize;
+    let first_saved = first_saved.expect("an admitted sequence has saved rows");
     if kind == HeadKind::OwnKv {
         let next = s.tokens.range(start + 1..s.tokens.len().min(start + 1 + item.rows.len()));
         let known = next.iter().chain(&item.proposal).copied();
@@ -66,7 +68,9 @@ pub(super) fn add_item(batch: &mut Batch, s: &mut Sequence, kind: HeadKind) {
     let replayed = s.progress.replay_saved.take().filter(|_| drafts > 0);
     let Some(offset) = s.progress.open.take_if(|_| !item.fills_gap).or(replayed) else { return };
     let start = if replayed.is_some() { item.end() - 1 } else { start };
-    let (steps, saved, mut token) = (&mut batch.head_steps, first_saved + offset, s.tokens[start]);
+    let steps = &mut batch.head_steps;
+    let saved = first_saved + offset;
+    let mut token = s.tokens[start];
     // The first step is for the sequences without drafts.
     let indices = if drafts == 0 && kind == HeadKind::OwnKv { 0..1 } else { 1..1 + drafts };
     steps.resize_with(steps.len().max(indices.end), Batch::default);
@@ -92,7 +96,9 @@ pub(super) fn finish(batch: &mut Batch) {
 
 /// Adds the row of `position`, which attends to the first `keys` tokens, to a step of the head. Returns its index.
 fn add_row(step: &mut Batch, s: &Sequence, position: usize, keys: usize, next_token: u32, saved: u32) -> u32 {
-    let (row, run, size) = (step.tokens.len() as u32, step.runs.len() as u32, s.block_tokens());
+    let row = step.tokens.len() as u32;
+    let run = step.runs.len() as u32;
+    let size = s.block_tokens();
     let block = s.blocks.full.attended_locally(position / size).expect("an incomplete block is local").index;
     step.tokens.push(next_token);
     step.head.saved.push(saved);
@@ -142,7 +148,8 @@ impl Batch {
     /// Puts the `tokens` that the rows of the head's step `index` have drafted in place of their placeholders: in the
     /// proposals, and in the head's next step.
     pub fn set_drafts(&mut self, index: usize, tokens: &[u32]) {
-        let (depth, mut items) = (index - self.draft_steps().start, self.items.iter_mut());
+        let depth = index - self.draft_steps().start;
+        let mut items = self.items.iter_mut();
         assert_eq!(tokens.len(), self.head_steps[index].items.len(), "each row drafts one token");
         for (drafted, &token) in self.head_steps[index].items.iter().zip(tokens) {
             let item = items.find(|item| item.seq == drafted.seq).expect("both steps have the same order");

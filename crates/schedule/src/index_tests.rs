@@ -12,7 +12,8 @@ fn world(blocks: u32, lenders: &[usize]) -> World {
 
 #[test]
 fn a_prefix_is_reused_in_whole_spans() {
-    let (mut world, prompt) = (world(600, &[]), World::prompt(1, 2000));
+    let mut world = world(600, &[]);
+    let prompt = World::prompt(1, 2000);
     run(&mut world, 1, &prompt, 2);
     for (id, length) in (2..).zip([50, 64, 700, 1999]) {
         assert_eq!(run(&mut world, id, &branch(&prompt, length, id), 2), length as u64 / 64 * 64);
@@ -26,7 +27,8 @@ fn only_the_lost_latents_are_recomputed() {
     world.add(1, World::prompt(1, 1600), 8);
     world.run_until(|scheduler| scheduler.get(1).is_some_and(|s| s.tokens.len() > 1600));
     let s = world.scheduler.get(1).unwrap();
-    let (loan, computed) = (s.blocks.full.loans()[0].clone(), world.computed);
+    let loan = s.blocks.full.loans()[0].clone();
+    let computed = world.computed;
     assert!(s.blocks.local.held() >= 25 && loan.placed > 0);
     assert_eq!(s.blocks.full.held_by(loan.creditor).into_iter().flatten().count(), 16 * loan.placed);
     world.lose(loan.creditor, None);

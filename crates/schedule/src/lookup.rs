@@ -44,7 +44,8 @@ pub struct Lookup {
 
 impl Lookup {
     pub(super) fn new() -> Self {
-        let (hits, reuse_limit) = (Some(Box::default()), usize::MAX);
+        let hits = Some(Box::default());
+        let reuse_limit = usize::MAX;
         Self {
             plan: None,
             expected: 0,

@@ -116,7 +116,8 @@ impl Market {
     /// the contexts that it decodes.
     pub fn remote_wait_ns(&self, keys: f64, shares: &BTreeMap<InstanceId, Share>) -> f64 {
         let all_local_ns = self.own.key_ns * keys + self.own.pair_ns * shares.values().map(|it| it.pairs).sum::<f64>();
-        let (mut slowest_ns, mut local_keys) = (0.0, keys);
+        let mut slowest_ns = 0.0;
+        let mut local_keys = keys;
         for (offer, share) in shares.iter().filter_map(|(pool, share)| Some((self.offer(*pool)?, share))) {
             let most = self.top_k.map_or(f64::INFINITY, |keys| keys as f64 * share.rows);
             let ns = offer.reply_ns(share.rows, share.keys.min(most)) + offer.rates.pair_ns * share.pairs.min(most);
@@ -261,7 +262,8 @@ impl<'a> Forecast<'a> {
     /// The best way to ease the [`shortage`](Self::shortage) by moving up to `most` local blocks, if any pays. `taken`
     /// gives the blocks of an offer that are spoken for.
     pub fn offload(&self, most: usize, taken: impl Fn(InstanceId) -> usize) -> Option<Quote> {
-        let (most, left) = (most.min(self.shortage()), |offer: &Offer| offer.blocks.saturating_sub(taken(offer.pool)));
+        let most = most.min(self.shortage());
+        let left = |offer: &Offer| offer.blocks.saturating_sub(taken(offer.pool));
         let offers = if most > 0 { self.shortlist(most, |offer| left(offer) > 0) } else { Vec::new() };
         let quotes = offers.iter().filter_map(|offer| self.best_quote(None, Some(offer.pool), most.min(left(offer))));
         let idle = offers.iter().filter(|offer| offer.is_idle).map(|offer| (offer.pool, left(offer)));
@@ -280,7 +282,8 @@ impl<'a> Forecast<'a> {
     /// the first of `creditors`, with the gain of the whole. The requests that `most` blocks admit can move as many again.
     fn shared_loan(&self, most: usize, creditors: &[(InstanceId, usize)]) -> Option<Quote> {
         let [(first, room), _, ..] = *creditors else { return None };
-        let (part, mut after) = (self.shortage().min(2 * most).div_ceil(creditors.len()), self.clone());
+        let part = self.shortage().min(2 * most).div_ceil(creditors.len());
+        let mut after = self.clone();
         let mut gain = 0.0;
         for &(pool, room) in creditors {
             gain += after.quote(None, Some(pool), part.min(room)).gain;
@@ -298,8 +301,8 @@ impl<'a> Forecast<'a> {
         // A prompt with a loan is computed in full chunks, during which the other stages of a pipeline run dry.
         let gap_ns = self.demand.stages.saturating_sub(1) as f64 * self.market.prefill_row_ns;
         let quote = |offer: &Offer| {
-            let (Rates { step_ns, row_ns, pair_ns, .. }, quote) =
-                (offer.rates, self.quote(None, Some(offer.pool), blocks));
+            let Rates { step_ns, row_ns, pair_ns, .. } = offer.rates;
+            let quote = self.quote(None, Some(offer.pool), blocks);
             let slower_ns = (pair_ns - self.market.own.pair_ns).max(0.0) * attended;
             let prefill_ns = rows as f64 * (row_ns + slower_ns + gap_ns) + rows.div_ceil(chunk_rows) as f64 * step_ns;
             Quote {
@@ -315,9 +318,11 @@ impl<'a> Forecast<'a> {
     pub fn preemption(&self, leaves: impl Fn(&Held) -> bool, steps: f64) -> Delay {
         let Self { market, demand, .. } = *self;
         let mut after = Placement::of(market, demand, demand.running.iter().filter(|held| !leaves(held)));
-        let (mut queued, mut recompute_ns) = (Vec::new(), 0.0);
+        let mut queued = Vec::new();
+        let mut recompute_ns = 0.0;
         for held in demand.running.iter().filter(|held| leaves(held)) {
-            let (tokens, remote) = (f64::from(held.tokens), f64::from(held.remote.values().sum::<u32>()));
+            let tokens = f64::from(held.tokens);
+            let remote = f64::from(held.remote.values().sum::<u32>());
             let blocks = (tokens / market.block_tokens as f64).ceil();
             after.room += (blocks - remote).max(0.0);
             queued.push(queued.last().unwrap_or(&0.0) + blocks.max(1.0));
@@ -340,7 +345,8 @@ impl<'a> Forecast<'a> {
     }
 
     fn moved(&self, from: Option<InstanceId>, to: Option<InstanceId>, blocks: usize) -> Placement {
-        let (mut after, keys) = (self.now.clone(), (blocks * self.market.block_tokens) as f64);
+        let mut after = self.now.clone();
+        let keys = (blocks * self.market.block_tokens) as f64;
         match from.and_then(|pool| after.shares.remove_entry(&pool)) {
             Some((pool, share)) if share.keys > keys => {
                 let rows = (share.rows * (1.0 - keys / share.keys)).max(1.0);
@@ -377,12 +383,17 @@ impl<'a> Forecast<'a> {
 
     /// Creditors take `caution` times as long as predicted.
     fn outlook_of(&self, placement: &Placement, caution: f64) -> Outlook {
-        let (Market { own, block_tokens, top_k, .. }, (more, filled)) = (self.market, self.admitted(placement));
-        let (batch, keys) = (placement.running + more, (placement.keys + filled * *block_tokens as f64).max(1.0));
+        let Market { own, block_tokens, top_k, .. } = self.market;
+        let (more, filled) = self.admitted(placement);
+        let batch = placement.running + more;
+        let keys = (placement.keys + filled * *block_tokens as f64).max(1.0);
         let selected = top_k.map_or(1.0, |top_k| (top_k as f64 * batch / keys).min(1.0));
         // What a step spends whatever its size is spent once for each part of the batch.
         let parts = batch.clamp(1.0, self.demand.stages.max(1) as f64);
-        let (mut slowest_ns, mut total_ns, mut local_keys, mut rent) = (0.0, 0.0, keys, 0.0);
+        let mut slowest_ns = 0.0;
+        let mut total_ns = 0.0;
+        let mut local_keys = keys;
+        let mut rent = 0.0;
         for (offer, share) in placement.shares.iter().filter_map(|(pool, it)| Some((self.market.offer(*pool)?, it))) {
             let rows = share.rows.min(batch);
             let ns = caution * parts * offer.reply_ns(rows / parts, selected * share.keys / parts);
@@ -410,7 +421,8 @@ impl<'a> Forecast<'a> {
 
 impl Placement {
     fn of<'h>(market: &Market, demand: &Demand, running: impl Iterator<Item = &'h Held>) -> Self {
-        let (block_tokens, room) = (market.block_tokens as f64, demand.free as f64);
+        let block_tokens = market.block_tokens as f64;
+        let room = demand.free as f64;
         let growth = demand.growth as f64 / demand.running.len().max(1) as f64;
         let mut placement = Self { running: 0.0, keys: 0.0, shares: BTreeMap::new(), room };
         for held in running {

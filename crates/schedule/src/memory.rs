@@ -100,8 +100,8 @@ impl Memory {
     }
 
     pub fn capacity(&self) -> Capacity {
-        let (lendable, block_tokens) =
-            ((!self.mode.local_only).then_some(self.cluster.cap), self.pool.shape().block_tokens);
+        let lendable = (!self.mode.local_only).then_some(self.cluster.cap);
+        let block_tokens = self.pool.shape().block_tokens;
         Capacity { local: self.blocks(), lendable, groups: self.mode.local_groups, block_tokens: block_tokens as usize }
     }
 
@@ -137,7 +137,8 @@ impl Memory {
     /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.
     fn check_image_fits(&self, s: &Sequence, tokens: usize) -> Result<(), Problem> {
         let blocks = tokens.div_ceil(s.block_tokens()) + 1;
-        let (windows, local) = (s.blocks.local.chunk_need(blocks), self.blocks());
+        let windows = s.blocks.local.chunk_need(blocks);
+        let local = self.blocks();
         match blocks + windows + s.local_need() {
             need if need > local => {
                 Err(Problem(format!("an image needs {need} local rBlocks; this instance has {local}")))
@@ -210,7 +211,8 @@ impl Memory {
     /// `spare` blocks beyond those that they are guaranteed. Returns false if there is too little memory.
     pub fn assign_turn(&self, s: &mut Sequence, chunk: Range<usize>, spare: usize) -> bool {
         self.cancel_turn(s);
-        let (done, limit) = (s.progress.scheduled(), s.blocks.local.held().max(s.local_need()) + spare);
+        let done = s.progress.scheduled();
+        let limit = s.blocks.local.held().max(s.local_need()) + spare;
         let length = chunk.start / s.block_tokens();
         let fits = (chunk.start == done || s.blocks.local.skip_to(length, &mut self.pool.cache()))
             && self.allocate(s, done..chunk.end) == chunk.end

@@ -152,7 +152,8 @@ impl Migrations {
             installment -= if from.is_none() { wanted } else { 0 };
             if unfilled < wanted.div_ceil(2) && s.is_steady() && s.pending().is_none() {
                 s.ask(Pending::Migration);
-                let (blocks, host_tiers) = (wanted - unfilled, to.is_host_tier());
+                let blocks = wanted - unfilled;
+                let host_tiers = to.is_host_tier();
                 memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
             }
             if !batch.items.iter().any(|item| item.seq == seq && item.is_single() && !item.fills_gap) {
@@ -215,8 +216,10 @@ impl Migrations {
         let in_flight = |loan: &HeldLoan| self.fetches.iter().filter(|f| (f.creditor, f.loan) == loan.key()).count();
         let candidates = s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == creditor);
         let held = candidates.filter(|loan| loan.placed > in_flight(loan)).last()?;
-        let (loan, epoch, placed, block) =
-            (held.loan, held.epoch, held.placed, held.blocks[held.placed - 1 - in_flight(held)]);
+        let loan = held.loan;
+        let epoch = held.epoch;
+        let placed = held.placed;
+        let block = held.blocks[held.placed - 1 - in_flight(held)];
         // Nothing more is written to a loan that is being emptied.
         memory.truncate_loan(s, (creditor, loan), placed);
         let local = memory.pool.cache().allocate()?;
@@ -268,7 +271,8 @@ impl Migrations {
             self.begin_copies(admitted, memory);
         }
         for index in 0..self.plan.len() {
-            let (entry, ticket) = (&self.plan[index], self.next_ticket + 1);
+            let entry = &self.plan[index];
+            let ticket = self.next_ticket + 1;
             let Some((from, to)) = self.relayed(entry) else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == entry.migration.request) else { continue };
             let rest = (entry.migration.blocks as usize).saturating_sub(entry.requested);

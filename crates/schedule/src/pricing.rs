@@ -235,7 +235,8 @@ pub(super) fn explain(s: &Sequence, queue: &Queue, admitted: &[Sequence], memory
 
 /// How much longer the next steps take than if all KV were local. A prompt's loans count as if they were filled.
 pub(super) fn remote_wait_ns<'a>(sequences: impl Iterator<Item = &'a Sequence>, memory: &Memory) -> f64 {
-    let (mut shares, mut keys) = (BTreeMap::<InstanceId, Share>::new(), 0.0);
+    let mut shares = BTreeMap::<InstanceId, Share>::new();
+    let mut keys = 0.0;
     for s in sequences.filter(|s| s.has_memory()) {
         let rows = s.remaining().clamp(1, memory.chunk_blocks * s.block_tokens()) as f64;
         keys += if rows > 1.0 { 0.0 } else { s.tokens.len() as f64 };

@@ -176,8 +176,10 @@ impl Progress {
 
     pub(super) fn reset(&mut self) {
         assert!(self.flight.is_empty(), "a step is in flight");
-        let (flight, restarted_at) = (std::mem::take(&mut self.flight), self.restarted_at);
-        let (unscored, unrecorded) = (std::mem::take(&mut self.unscored), self.unrecorded);
+        let flight = std::mem::take(&mut self.flight);
+        let restarted_at = self.restarted_at;
+        let unscored = std::mem::take(&mut self.unscored);
+        let unrecorded = self.unrecorded;
         *self = Self { flight, restarted_at, unscored, unrecorded, ..Self::default() };
     }
 }

@@ -49,7 +49,8 @@ impl PromptCost {
     pub fn observe(&mut self, work: PromptWork, took_ns: f64, decode_ns: f64) {
         let parts = [self.row_ns * work.rows, self.pair_ns * work.pairs];
         let predicted = decode_ns + parts[0] + parts[1];
-        let (error, shares) = ((took_ns.max(1.0) / predicted).ln(), parts.map(|ns| ns / predicted));
+        let error = (took_ns.max(1.0) / predicted).ln();
+        let shares = parts.map(|ns| ns / predicted);
         // One slow step is a pause. Any other large error means that the whole device has become faster or slower.
         if !std::mem::replace(&mut self.was_slow, error > SURPRISE) && self.was_slow {
             return;
@@ -77,9 +78,12 @@ mod tests {
 
     /// Computes a prompt in steps that are predicted to take equally long. Returns the true time of each.
     fn steps(cost: &mut PromptCost, [row_ns, pair_ns]: [f64; 2], tokens: usize, seed: u64) -> Vec<f64> {
-        let (mut rng, mut at, mut times) = (ChaCha8Rng::seed_from_u64(seed), 0, Vec::new());
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut at = 0;
+        let mut times = Vec::new();
         while at < tokens {
-            let (rows, mut work) = (40e6 / (cost.row_ns + cost.pair_ns * at as f64), PromptWork::default());
+            let rows = 40e6 / (cost.row_ns + cost.pair_ns * at as f64);
+            let mut work = PromptWork::default();
             work.add(at..at + (rows as usize).max(1), 1);
             times.push(5e6 + row_ns * work.rows + pair_ns * work.pairs);
             let pause = if times.len() % 97 == 50 { 20.0 } else { 1.0 };
@@ -92,10 +96,12 @@ mod tests {
     #[test]
     fn noisy_steps_are_sized_well_throughout_a_prompt() {
         for (seed, (guess, keys)) in (0..).zip([(1e5, 2e3), (1e7, 2e3), (1e6, 3e4), (1e6, 5e2)]) {
-            let (mut cost, truth) = (PromptCost::new(guess), [1e6, 1e6 / keys]);
+            let mut cost = PromptCost::new(guess);
+            let truth = [1e6, 1e6 / keys];
             let mut times = steps(&mut cost, truth, 3 * keys as usize, seed).split_off(8);
             times.sort_by(f64::total_cmp);
-            let (low, high) = (times[times.len() / 8], times[times.len() * 7 / 8]);
+            let low = times[times.len() / 8];
+            let high = times[times.len() * 7 / 8];
             assert!(low > 36e6 && high < 54e6, "{guess}, {keys}: {low} to {high}");
         }
     }

@@ -70,7 +70,8 @@ impl Queue {
     pub fn find_leader(s: &Sequence, cached: usize, admitted: &[Sequence]) -> Option<(SeqId, usize)> {
         let names = &s.chain.names()[..s.reusable()];
         let candidate = |leader: &Sequence| {
-            let (theirs, from) = (leader.chain.names(), cached.max(leader.blocks.committed));
+            let theirs = leader.chain.names();
+            let from = cached.max(leader.blocks.committed);
             let common = |index: usize| names.get(index).is_some_and(|name| theirs.get(index) == Some(name));
             let shared = (from..).find(|&index| !common(index))?;
             (shared > from && (shared - from) * MIN_SAVING >= names.len() - cached).then_some((leader.id, shared))

@@ -60,7 +60,9 @@ pub(super) fn avoid_gap_in_image(s: &mut Sequence) {
 
 /// Finds memory for what a sequence lost. Returns false if it must restart.
 pub(super) fn replace_memory(s: &mut Sequence, demand: &Demand, memory: &mut Memory) -> bool {
-    let (shortfall, available, alone) = (s.shortfall(), demand.free, demand.running.len() == 1);
+    let shortfall = s.shortfall();
+    let available = demand.free;
+    let alone = demand.running.len() == 1;
     let share = memory.local_share(available);
     if shortfall <= available {
         s.replace_locally();

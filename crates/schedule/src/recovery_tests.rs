@@ -14,7 +14,8 @@ fn lost_blocks_are_recomputed_in_few_steps() {
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 4005));
     let creditor = world.creditor_of(1, 3);
     world.lose(creditor, None);
-    let (lost, before) = (world.lost, world.steps);
+    let lost = world.lost;
+    let before = world.steps;
     assert!(lost > 900, "{lost} tokens were lost");
     world.run_until(|s| s.get(1).is_some_and(|s| s.progress.gaps.is_empty()));
     let steps = world.steps - before;
@@ -165,7 +166,10 @@ fn every_row_finds_its_sliding_window_under_random_losses() {
 
 fn random_losses(windows: fn(u64) -> Windows) {
     let seeds = std::env::var("DISTKV_TEST_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(500);
-    let (mut recoveries, mut recomputed, mut sent, mut home) = (0, 0, 0, 0);
+    let mut recoveries = 0;
+    let mut recomputed = 0;
+    let mut sent = 0;
+    let mut home = 0;
     let first = std::env::var("DISTKV_SEED").ok().and_then(|s| s.parse().ok());
     for seed in first.map_or(0..seeds, |seed: u64| seed..seed + 1) {
         let outcome = std::panic::catch_unwind(|| one_seed(seed, windows(seed)));

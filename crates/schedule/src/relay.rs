@@ -48,8 +48,11 @@ impl Relay {
     ) -> Option<Self> {
         let loan =
             s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == from && loan.placed > 0).last()?;
-        let (from, epoch, last) = (loan.key(), loan.epoch, loan.placed.saturating_sub(count)..loan.placed);
-        let (blocks, indices) = (loan.blocks[last.clone()].to_vec(), loan.indices[last.clone()].to_vec());
+        let from = loan.key();
+        let epoch = loan.epoch;
+        let last = loan.placed.saturating_sub(count)..loan.placed;
+        let blocks = loan.blocks[last.clone()].to_vec();
+        let indices = loan.indices[last.clone()].to_vec();
         // Nothing more is written to a loan that is being emptied.
         memory.truncate_loan(s, from, last.end);
         let names = indices.iter().map(|&index| s.name(index as usize)).collect();
@@ -58,9 +61,12 @@ impl Relay {
 
     /// Selects the blocks at these `offsets` of a loan of `s`.
     pub(super) fn copy(ticket: u64, s: &mut Sequence, loan: &HeldLoan, offsets: Range<usize>, to: InstanceId) -> Self {
-        let (blocks, indices) = (loan.blocks[offsets.clone()].to_vec(), loan.indices[offsets].to_vec());
+        let blocks = loan.blocks[offsets.clone()].to_vec();
+        let indices = loan.indices[offsets].to_vec();
         let names = indices.iter().map(|&index| s.name(index as usize)).collect();
-        let (seq, from, epoch) = (s.id, loan.key(), loan.epoch);
+        let seq = s.id;
+        let from = loan.key();
+        let epoch = loan.epoch;
         Self { ticket, seq, from, epoch, to, blocks, names, indices, is_stored: false, is_copy: true }
     }
 

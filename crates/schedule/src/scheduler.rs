@@ -210,7 +210,8 @@ impl Scheduler {
                 self.needs_review = true;
             }
             Event::Loaded(now, loaded) => {
-                let (locator, stats) = (&mut *self.admission.locator, &mut self.counters.cache);
+                let locator = &mut *self.admission.locator;
+                let stats = &mut self.counters.cache;
                 self.loads.finish(now, loaded, admitted, memory, locator, stats);
             }
             Event::Plan(plan) => {
@@ -420,7 +421,8 @@ impl Scheduler {
             self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
-            let (limits, locator) = (self.batcher.limits, &*self.admission.locator);
+            let limits = self.batcher.limits;
+            let locator = &*self.admission.locator;
             self.coordinator.advance(now, limits, &mut self.admitted, locator, &mut self.memory);
             if self.admitted.iter().any(Sequence::can_requeue) {
                 continue;
@@ -574,7 +576,8 @@ impl Scheduler {
     }
 
     fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
-        let (memory, s) = (&mut self.memory, find(&mut self.admitted, seq));
+        let memory = &mut self.memory;
+        let s = find(&mut self.admitted, seq);
         match s.and_then(|s| Some((s.take_pending()?, s))) {
             None => loans.iter().for_each(|loan| memory.repay(loan)),
             Some((Pending::Pin, s)) => admission::add_pins(s, loans),
@@ -593,7 +596,8 @@ impl Scheduler {
 
     fn refused(&mut self, seq: SeqId, reason: &str) {
         let Some(index) = self.admitted.iter().position(|s| s.id == seq) else { return };
-        let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
+        let available = self.memory.available(&self.admitted);
+        let alone = self.admitted.len() == 1;
         let s = &mut self.admitted[index];
         let asked = match s.pending() {
             None => return,

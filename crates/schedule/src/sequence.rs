@@ -470,7 +470,8 @@ impl Sequence {
 
     /// The blocks that must be allocated for the [shortest step](Self::shortest_step).
     pub(super) fn missing_next(&self) -> usize {
-        let (tokens, size) = (self.shortest_step(), self.block_tokens());
+        let tokens = self.shortest_step();
+        let size = self.block_tokens();
         (tokens.start / size..tokens.end.div_ceil(size)).map(|index| self.missing(index)).sum()
     }
 
@@ -506,7 +507,8 @@ impl Sequence {
         let Some(local) = self.blocks.full.attended_locally(index) else { return false };
         let destinations = self.blocks.full.assign(index, creditor);
         for ((creditor, loan), block) in destinations.into_iter().flatten() {
-            let (name, position) = (self.name(index), self.tokens_of(index).start as u32);
+            let name = self.name(index);
+            let position = self.tokens_of(index).start as u32;
             writes.push(BlockWrite { seq: self.id, index, position, name, local, creditor, loan, block });
         }
         destinations[0].is_some()

@@ -121,12 +121,15 @@ impl Results {
             split_steps: Default::default(),
         };
         let mut world = World::with(config, clients as u32 * (prompt.1 + Self::OUTPUT_TOKENS + 16).div_ceil(16), 0);
-        let (mut now, mut tokens, mut next) = (0.0, 0, clients);
+        let mut now = 0.0;
+        let mut tokens = 0;
+        let mut next = clients;
         let mut random = ChaCha8Rng::seed_from_u64(clients);
         // `pending`: the send time of each future request. `active`: each request's send time and last token time.
         let mut pending: Vec<(f64, u64)> = (0..clients).map(|id| (random.random_range(0.0..spread), id)).collect();
         let mut active: BTreeMap<u64, (f64, Option<f64>)> = BTreeMap::new();
-        let (mut ttft, mut inter_token) = (Vec::new(), Vec::new());
+        let mut ttft = Vec::new();
+        let mut inter_token = Vec::new();
         while !active.is_empty() || !pending.is_empty() {
             if active.is_empty() {
                 now = pending.iter().map(|(time, _)| *time).fold(f64::MAX, f64::min).max(now);
@@ -138,7 +141,8 @@ impl Results {
             let done = world.step();
             let items = &world.batch.items;
             let attended = |item: &BatchItem| {
-                let (rows, before) = (item.rows.len() as f64, f64::from(item.position));
+                let rows = item.rows.len() as f64;
+                let before = f64::from(item.position);
                 if rows == 1.0 { model.read * before } else { model.attend * rows * (before + rows / 2.0) }
             };
             let time = |rows: usize| {

@@ -24,7 +24,9 @@ pub(super) struct Budget {
 /// Takes as much of the proposal of `s` as fits into `budget`, and allocates its blocks. The step has the `known` tokens
 /// up to the newest, which have their blocks.
 pub(super) fn take(s: &mut Sequence, known: Range<usize>, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
-    let (mut proposal, first, size) = (std::mem::take(&mut s.progress.proposal), known.end, s.block_tokens());
+    let mut proposal = std::mem::take(&mut s.progress.proposal);
+    let first = known.end;
+    let size = s.block_tokens();
     let replayed = known.len() - 1;
     let most =
         if replayed > MAX_REPLAYED { 0 } else { budget.rows.min(SAVED_PER_SEQUENCE - 1).saturating_sub(replayed) };

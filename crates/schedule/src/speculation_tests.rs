@@ -28,7 +28,8 @@ fn accepted_tokens_are_replayed_as_decode_rows() {
     let mut world = World::with_groups(1, 100, &[], 1, LocalGroups::State(3));
     world.speculates = true;
     world.add(1, World::prompt(1, 30), 300);
-    let (mut prefill_rows, mut replayed_rows) = (0, 0);
+    let mut prefill_rows = 0;
+    let mut replayed_rows = 0;
     while !world.done.contains(&1) {
         world.step(0.0);
         prefill_rows += world.batch.tokens.len() - world.batch.decoding as usize;
@@ -62,7 +63,8 @@ fn a_replay_verifies_a_proposal_too() {
         world.steps as f64
     };
     // Steps that take a checkpoint have no proposal, and those of a state of this size are 128 tokens apart.
-    let (dense, hybrid) = (steps(LocalGroups::default()), steps(LocalGroups::State(64)));
+    let dense = steps(LocalGroups::default());
+    let hybrid = steps(LocalGroups::State(64));
     assert!(dense / hybrid > 0.9, "{dense} and {hybrid} steps");
 }
 

@@ -31,7 +31,8 @@ fn a_sequence_holds_one_state_except_at_checkpoints() {
 #[test]
 fn the_next_turn_reuses_the_answer_or_the_prompt() {
     // The pool is too small to cache the superseded checkpoints.
-    let (mut world, prompt) = (world(290, &[], 1), World::prompt(1, 1600));
+    let mut world = world(290, &[], 1);
+    let prompt = World::prompt(1, 1600);
     run(&mut world, 1, &prompt, 330);
     let mut history = prompt.clone();
     (0..330).for_each(|_| history.push(answer(&history)));
@@ -43,7 +44,8 @@ fn the_next_turn_reuses_the_answer_or_the_prompt() {
 
 #[test]
 fn a_divergence_is_recomputed_from_a_checkpoint_and_then_kept() {
-    let (mut world, prompt) = (world(600, &[], 1), World::prompt(1, 3500));
+    let mut world = world(600, &[], 1);
+    let prompt = World::prompt(1, 3500);
     run(&mut world, 1, &prompt, 2);
     assert_eq!(run(&mut world, 2, &branch(&prompt, 3000, 2), 2), 2048);
     assert_eq!(run(&mut world, 3, &branch(&prompt, 3000, 3), 2), 2944);
@@ -52,7 +54,8 @@ fn a_divergence_is_recomputed_from_a_checkpoint_and_then_kept() {
 
 #[test]
 fn simultaneous_requests_compute_a_common_prefix_once() {
-    let (mut world, prompt) = (world(400, &[], 1), World::prompt(1, 1200));
+    let mut world = world(400, &[], 1);
+    let prompt = World::prompt(1, 1200);
     world.add(1, prompt.clone(), 8);
     (2..=3).for_each(|id| world.add(id, branch(&prompt, 800, id), 8));
     world.finish(3, 0.0);

@@ -23,7 +23,8 @@ impl Stem {
             *previous = cache.pin_after(*previous, &name.hash);
             *previous
         };
-        let (blocks, tokens) = (Vec::from_iter(names.iter().scan(None, pin)), pool.shape().block_tokens);
+        let blocks = Vec::from_iter(names.iter().scan(None, pin));
+        let tokens = pool.shape().block_tokens;
         let run = |(block, index): (&BlockRef, u32)| KvRun { block: block.index, position: index * tokens, tokens };
         let runs = blocks.iter().zip(0..).map(run).collect();
         (!blocks.is_empty()).then(|| Arc::new(Self { pool: pool.clone(), blocks, runs }))

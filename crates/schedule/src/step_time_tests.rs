@@ -33,7 +33,8 @@ impl Rig {
 
     /// The step's time in ms, and the sequences that it has ended.
     fn step(&mut self) -> (f64, Vec<u64>) {
-        let (done, Device(decode_ns, row_ns, pair_ns)) = (self.world.step(), self.device);
+        let done = self.world.step();
+        let Device(decode_ns, row_ns, pair_ns) = self.device;
         let prompts = self.world.batch.prompt_work();
         let took_ns = decode_ns + row_ns * prompts.rows + pair_ns * prompts.pairs;
         self.world.scheduler.handle(Event::StepTimed { prompts, took_ns, decode_ns });
@@ -103,7 +104,8 @@ fn short_prompts_leave_a_long_one_a_quarter_of_the_time() {
     let mut rig = Rig::new(SchedulerConfig::GPU, GPU);
     rig.world.add(LONG, 60_000, 1);
     (2..6).for_each(|seq| rig.world.add(seq, 900, 1));
-    let (mut next, mut time) = (6.., 0.0);
+    let mut next = 6..;
+    let mut time = 0.0;
     while let (ms, done) = rig.step()
         && !done.contains(&LONG)
     {
@@ -131,7 +133,8 @@ fn the_oldest_prompt_gets_its_share_of_steps_that_rows_limit() {
 
 #[test]
 fn a_slow_cpu_takes_efficient_chunks_although_every_prompt_has_a_cached_prefix() {
-    let (mut timer, row_ns) = (StepTimer::new(SchedulerConfig::CPU.free_rows), 30e6);
+    let mut timer = StepTimer::new(SchedulerConfig::CPU.free_rows);
+    let row_ns = 30e6;
     for position in (2000..).step_by(32).take(20) {
         let mut work = PromptWork::default();
         work.add(position..position + 32, 1);
@@ -191,7 +194,8 @@ fn a_chunk_does_not_shrink_where_the_step_would_not() {
 
 #[test]
 fn options_replace_the_rule_but_cannot_make_debtors_wait_longer() {
-    let (auto, ms) = (SchedulerConfig::GPU.step_time, Duration::from_millis);
+    let auto = SchedulerConfig::GPU.step_time;
+    let ms = Duration::from_millis;
     let given = |limit: Option<u64>, has_chunk_size| auto.overridden(limit.map(ms), has_chunk_size);
     assert_eq!([given(None, false), given(Some(5), true)], [auto, StepTime::AtMost(ms(5))]);
     assert_eq!([given(None, true), given(Some(0), false)], [StepTime::Unlimited; 2]);

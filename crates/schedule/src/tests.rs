@@ -400,7 +400,8 @@ impl Locator for OwnTiers {
 fn a_device_scores_whole_chunks_and_delays_no_other_prompt() {
     for (scores_on_device, alternatives, rows) in [(true, 20, 48), (true, 21, 8), (false, 0, 8)] {
         let mut world = World::with(SchedulerConfig { scores_on_device, ..World::config() }, 64, 0);
-        let (prompt, prompt_logprobs) = (Vec::from_iter(0..48).into(), Some(alternatives));
+        let prompt = Vec::from_iter(0..48).into();
+        let prompt_logprobs = Some(alternatives);
         world.scheduler.add(NewSequence { id: 1, prompt, limit: 50, prompt_logprobs, ..NewSequence::default() });
         world.scheduler.poll_batch(world.now, &mut world.batch);
         assert_eq!([world.batch.tokens.len(), world.batch.logit_rows.len()], [rows; 2]);

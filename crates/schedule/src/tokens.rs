@@ -170,7 +170,8 @@ mod tests {
     fn clones_share_names_only_under_equal_chains() {
         let tokens = Vec::from_iter(0..16);
         let prompt = PromptTokens::from(tokens.clone());
-        let (mut first, names) = (prompt.clone(), |it: &mut PromptTokens| it.name(chain(b"a")).names().as_ptr());
+        let mut first = prompt.clone();
+        let names = |it: &mut PromptTokens| it.name(chain(b"a")).names().as_ptr();
         let shared = names(&mut first);
         assert_eq!(names(&mut prompt.clone()), shared);
         let image = distkv_kv::name::ImageSpan { tokens: 0..2, content: [0; 32], shift: 0 };

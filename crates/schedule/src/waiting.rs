@@ -33,7 +33,8 @@ impl Tenant {
 
     /// A request that has waited at another instance goes ahead of those that have arrived after it.
     fn insert_by_arrival(&mut self, request: Request) {
-        let (Flow { priority, arrived_us, .. }, requests) = (request.flow, &mut self.requests);
+        let Flow { priority, arrived_us, .. } = request.flow;
+        let requests = &mut self.requests;
         let end = requests.partition_point(|other| other.flow.priority <= priority);
         let is_later = |other: &&Request| other.flow.priority == priority && other.flow.arrived_us > arrived_us;
         requests.insert(end - requests.range(..end).rev().take_while(is_later).count(), request);

@@ -220,7 +220,8 @@ impl Watchdog {
         let elapsed = now.checked_sub(self.last).filter(|elapsed| *elapsed >= SURVEY_INTERVAL)?;
         // A process that was stopped has not been waiting for anything.
         let elapsed = elapsed.min(4 * SURVEY_INTERVAL);
-        let (waits, before) = (waits(scheduler), std::mem::take(&mut self.records));
+        let waits = waits(scheduler);
+        let before = std::mem::take(&mut self.records);
         let has_stepped = std::mem::replace(&mut self.steps, scheduler.batcher.serial) != scheduler.batcher.serial;
         let is_working = has_stepped
             || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && is_live(scheduler, *wait) == Some(true));
@@ -240,7 +241,8 @@ impl Watchdog {
                 }
             }
             if record.since < now || s.state() == State::Queued {
-                let (waited, is_stuck) = (now - record.since, record.orphaned >= STUCK_AFTER);
+                let waited = now - record.since;
+                let is_stuck = record.orphaned >= STUCK_AFTER;
                 let explain = || pricing::explain(s, &scheduler.queue, &scheduler.admitted, &scheduler.memory);
                 let borrowing = (wait == Wait::LocalMemory && s.state() == State::Queued).then(explain).flatten();
                 waiters.push(Waiter { seq: s.id, tokens: s.tokens.len(), wait, borrowing, waited, is_stuck });

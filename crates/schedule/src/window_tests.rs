@@ -43,7 +43,8 @@ fn blocks_that_leave_the_window_are_released() {
 #[test]
 fn the_next_turn_reuses_the_answer_or_the_prompt() {
     // The pool is too small to cache more than the checkpoints.
-    let (mut world, prompt) = (world(300, &[]), World::prompt(1, 1600));
+    let mut world = world(300, &[]);
+    let prompt = World::prompt(1, 1600);
     run(&mut world, 1, &prompt, 330);
     let mut history = prompt.clone();
     (0..330).for_each(|_| history.push(answer(&history)));
@@ -55,7 +56,8 @@ fn the_next_turn_reuses_the_answer_or_the_prompt() {
 
 #[test]
 fn any_prefix_is_a_hit_while_memory_is_free() {
-    let (mut world, prompt) = (world(1500, &[]), World::prompt(1, 2000));
+    let mut world = world(1500, &[]);
+    let prompt = World::prompt(1, 2000);
     run(&mut world, 1, &prompt, 2);
     for (id, length) in (2..).zip([16, 50, 700, 1999]) {
         assert_eq!(run(&mut world, id, &branch(&prompt, length, id), 2), length as u64 / 16 * 16);
@@ -64,7 +66,8 @@ fn any_prefix_is_a_hit_while_memory_is_free() {
 
 #[test]
 fn an_evicted_window_is_recomputed_from_a_checkpoint_and_then_kept() {
-    let (mut world, prompt) = (world(420, &[]), World::prompt(1, 3000));
+    let mut world = world(420, &[]);
+    let prompt = World::prompt(1, 3000);
     run(&mut world, 1, &prompt, 2);
     assert_eq!(run(&mut world, 2, &branch(&prompt, 2000, 2), 2), 1280);
     run(&mut world, 3, &World::prompt(3, 300), 2);
@@ -74,7 +77,8 @@ fn an_evicted_window_is_recomputed_from_a_checkpoint_and_then_kept() {
 
 #[test]
 fn simultaneous_requests_compute_a_common_prefix_once() {
-    let (mut world, prompt) = (world(300, &[]), World::prompt(1, 1200));
+    let mut world = world(300, &[]);
+    let prompt = World::prompt(1, 1200);
     world.add(1, prompt.clone(), 8);
     (2..=3).for_each(|id| world.add(id, branch(&prompt, 800, id), 8));
     world.finish(3, 0.0);

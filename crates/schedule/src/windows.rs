@@ -129,7 +129,9 @@ impl WindowTable {
     /// A GPU's order of sums depends on a key's place in the list of runs. With `whole_context` that list starts at
     /// position 0 whatever has been released, with a stand-in for each block that the window masks.
     pub(super) fn add_rows(&self, seq: AttnSeq, whole_context: bool, inputs: &mut Vec<GroupInput>) {
-        let (size, start, end) = (self.block_tokens, seq.position as usize, (seq.position + seq.rows) as usize);
+        let size = self.block_tokens;
+        let start = seq.position as usize;
+        let end = (seq.position + seq.rows) as usize;
         let first = self.window_before(start / size).start;
         inputs.resize_with(self.groups(), GroupInput::default);
         for (group, input) in inputs.iter_mut().enumerate() {

@@ -90,8 +90,8 @@ impl HttpListener {
     pub(super) async fn serve(self, routes: watch::Receiver<HttpRoutes>, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
         let loopback = self.address().filter(|address| address.ip().to_canonical().is_loopback());
-        let (context, connections) =
-            (ConnectionContext { routes, closed, loopback, place: None }, HttpConnections::of_process());
+        let context = ConnectionContext { routes, closed, loopback, place: None };
+        let connections = HttpConnections::of_process();
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
@@ -302,7 +302,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_stale_socket_is_replaced() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, socket) = (folder.path().join("notes.txt"), folder.path().join("socket"));
+        let file = folder.path().join("notes.txt");
+        let socket = folder.path().join("socket");
         std::fs::write(&file, "keep me").unwrap();
         assert!(HttpListener::bind_unix(&file).await.is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "keep me");

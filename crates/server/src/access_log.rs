@@ -46,7 +46,8 @@ impl Drop for LogEntry {
         // A stream may have failed after its 200.
         let status = record.status();
         let client = self.client.map(|client| client.to_string()).unwrap_or_default();
-        let (request_id, ms) = (&*record.id, self.start.elapsed().as_millis() as u64);
+        let request_id = &*record.id;
+        let ms = self.start.elapsed().as_millis() as u64;
         tracing::info!(client, %method, path, status, ms, bytes, whole, request_id, "request");
     }
 }
@@ -65,7 +66,8 @@ fn new_record(request: &Request, client: Option<SocketAddr>, accounts: Option<Ar
 /// The middleware. A server without a node yet has no `accounts`.
 pub(super) async fn log(State(accounts): State<Option<Arc<Accounts>>>, mut request: Request, next: Next) -> Response {
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let record = new_record(&request, client, accounts);
     let id = HeaderValue::from_bytes(record.id.as_bytes()).ok().map(|id| (REQUEST_ID, id));
     request.headers_mut().extend(id.clone());

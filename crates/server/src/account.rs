@@ -64,7 +64,8 @@ fn ask_kernel(client: SocketAddr, server: SocketAddr) -> io::Result<Socket> {
     // On any interface, and with any cookie.
     request.extend([[0; 4], [0xff; 4], [0xff; 4]].concat());
 
-    let (kind, protocol) = (SocketType::DGRAM, Some(netlink::SOCK_DIAG));
+    let kind = SocketType::DGRAM;
+    let protocol = Some(netlink::SOCK_DIAG);
     let channel = rustix::net::socket_with(AddressFamily::NETLINK, kind, SocketFlags::CLOEXEC, protocol)?;
     rustix::net::send(&channel, &request, SendFlags::empty())?;
     let mut reply = [0; 88];

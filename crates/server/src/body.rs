@@ -83,7 +83,8 @@ impl Counted {
         let Some((text, lists)) = token_field.filter(|_| values > FEW).and_then(|field| field.read(&json)) else {
             return Self { json, values, tokens: None };
         };
-        let (start, len) = (text.as_ptr().addr() - json.as_ptr().addr(), text.len());
+        let start = text.as_ptr().addr() - json.as_ptr().addr();
+        let len = text.len();
         json.splice(start..start + len, *b"null");
         Self { values: count_values(&json) + lists.len(), json, tokens: Some(lists) }
     }
@@ -100,7 +101,8 @@ impl Counted {
 
 /// The values in `json`, with one more for each empty array or object.
 pub(crate) fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut at) = (1, 0);
+    let mut count = 1;
+    let mut at = 0;
     while let Some(byte) = json.get(at) {
         at += 1;
         match byte {
@@ -152,7 +154,8 @@ mod tests {
 
     #[test]
     fn token_ids_are_no_part_of_the_tree() {
-        let (ids, read) = (vec![7; 100], |body: Value, field| Counted::new(body.to_string().into(), Some(field)));
+        let ids = vec![7; 100];
+        let read = |body: Value, field| Counted::new(body.to_string().into(), Some(field));
         let flat = read(json!({"a": "prompt", "prompt": ids, "n": 2}), TokenField::Prompt);
         assert_eq!(Value::from(flat.parse().unwrap()), json!({"a": "prompt", "prompt": null, "n": 2}));
         assert_eq!((flat.values, flat.tokens), (5, Some(vec![ids.clone()])));

@@ -102,11 +102,13 @@ pub(super) async fn prepare(
         ));
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
-    let (served, reservation) = (model.clone(), fields.reservation());
+    let served = model.clone();
+    let reservation = fields.reservation();
     let (mut options, prompts, echoed) = for_client(move |checkpoint| {
         let sources = read_inputs(&fields, "prompt", &served)?;
         options.check_choices(sources.len())?;
-        let (mut prompts, mut echoed) = (Vec::new(), Vec::new());
+        let mut prompts = Vec::new();
+        let mut echoed = Vec::new();
         for source in sources {
             checkpoint.pass()?;
             let mut prompt =

@@ -205,7 +205,8 @@ impl Conversation {
         if self.template.is_some() {
             check_trust(text)?;
         }
-        let (template, format) = (self.template.as_deref(), ToolCallFormat::detect(self.template_source(text)));
+        let template = self.template.as_deref();
+        let format = ToolCallFormat::detect(self.template_source(text));
         let probe = Probe::new(text, template, &self.chat);
         fit::fit(&mut self.chat, &probe, format);
         let rendered = match self.files.is_empty() {

@@ -104,7 +104,8 @@ pub(super) async fn embeddings(
     let work = common_work(&fields, caller, model)?;
     let inputs = pooling::inputs::read(fields, model, &work).await?;
     let Pooled { vectors, summary } = pooling::compute(&state, model, work, inputs, 0).await?;
-    let (count, encoding) = (vectors.iter().len(), format.encoding);
+    let count = vectors.iter().len();
+    let encoding = format.encoding;
     let metadata = format.metadata(count, &summary)?;
     let bytes = count * (64 + format.dimensions * if let VectorEncoding::Numbers = encoding { 13 } else { 6 });
     let mut response = summary.respond(bytes, move |summary, sink| format.write(vectors, summary, sink))?;
@@ -177,7 +178,8 @@ impl Format {
     /// vLLM's header for `count` vectors in the encoding `bytes`.
     fn metadata(&self, count: usize, summary: &Summary) -> Result<Option<HeaderValue>, ApiError> {
         let VectorEncoding::Bytes(Packing { dtype, is_big_endian }, true) = self.encoding else { return Ok(None) };
-        let ((_, name, size), endianness) = (DTYPES[dtype as usize], if is_big_endian { "big" } else { "little" });
+        let (_, name, size) = DTYPES[dtype as usize];
+        let endianness = if is_big_endian { "big" } else { "little" };
         let item = |index: usize| {
             let [start, end] = [index, index + 1].map(|at| at * size * self.dimensions);
             let shape = [self.dimensions];

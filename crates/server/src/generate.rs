@@ -211,8 +211,8 @@ impl ResponseFormatter for Formatter {
             first: self.request_fields(),
             second: self.details.of_prompt(0, prompt_logprobs, &*self.text, nulls),
         };
-        let (whole, rest) =
-            (LazyArray(|| (0..choices.len()).map(whole)), Both { first, second: nulls.of(&REPLY_FIELDS) });
+        let whole = LazyArray(|| (0..choices.len()).map(whole));
+        let rest = Both { first, second: nulls.of(&REPLY_FIELDS) };
         sink.object(&self.envelope.whole(OBJECT, whole, *usage, rest), version.as_deref())
     }
 }

@@ -128,7 +128,8 @@ fn encode_metrics(state: &ServerState, is_operator: bool) -> Result<String, std:
     if parts.is_empty() {
         parts.push((None, state.monitor().metrics.encode()?));
     }
-    let (mut of_node, private) = (String::new(), is_operator.then(|| state.accounts.private_metrics()));
+    let mut of_node = String::new();
+    let private = is_operator.then(|| state.accounts.private_metrics());
     state.metrics.get().into_iter().chain(&private).try_for_each(|it| encoding::text::encode(&mut of_node, it))?;
     parts.push((None, of_node));
     Ok(prometheus::join(&parts))
@@ -213,7 +214,8 @@ pub(super) async fn tokenize(
     let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
     let salt = cache::salts(&fields, caller)?.of(model.separation);
-    let (served, max_model_len) = (model.clone(), model.max_len);
+    let served = model.clone();
+    let max_model_len = model.max_len;
     unsupported::reject(&fields, unsupported::TOKENIZE)?;
     let special = fields.bool("add_special_tokens")?.or(fields.bool("add_special")?).unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
@@ -270,7 +272,8 @@ pub(super) async fn tokenizer_info(
     let Some(tokenizer) = model.text.tokenizer().filter(|_| query.get("vocab").is_some_and(|it| it == "true")) else {
         return Ok(Json(info).into_response());
     };
-    let (tokenizer, reservation) = (tokenizer.clone(), state.budget.open());
+    let tokenizer = tokenizer.clone();
+    let reservation = state.budget.open();
     reservation.grow(BYTES_PER_TOKEN * tokenizer.vocab_size()).await?;
     reply::respond(16 * tokenizer.vocab_size(), reservation, move |sink| {
         info["special_ids"] = (0..tokenizer.vocab_size() as u32).filter(|id| tokenizer.is_special(*id)).collect();
@@ -288,7 +291,9 @@ pub(super) async fn detokenize(
     let fields = Fields::with_tokens(body, TokenField::Tokens).await?;
     let model = &crate::model::of(&state, &fields).await?;
     model.check_key(&state, caller).await?;
-    let (text, model, reservation) = (model.text.clone(), model.clone(), fields.reservation());
+    let text = model.text.clone();
+    let model = model.clone();
+    let reservation = fields.reservation();
     let skips = fields.bool("skip_special_tokens")?.unwrap_or(false);
     let separately = fields.bool("separately")?.unwrap_or(false);
     let decode = move |_: &ClientWatch| {

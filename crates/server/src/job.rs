@@ -154,7 +154,9 @@ impl PreparedRequest {
         let bytes = sizes.choices + images.iter().map(|image| image.bytes().len()).sum::<usize>();
         reservation.shrink(bytes);
         reservation.grow(bytes).await?;
-        let (n, stream, prompt_tokens) = (options.n, options.stream, prompts.iter().map(|(it, _)| it.len()).sum());
+        let n = options.n;
+        let stream = options.stream;
+        let prompt_tokens = prompts.iter().map(|(it, _)| it.len()).sum();
         model.record.charge(prompt_tokens)?;
         let specs = aside((sizes.choices - sizes.output) / COPIES, || {
             let mut specs = Vec::new();
@@ -179,7 +181,9 @@ impl PreparedRequest {
         }
         let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
         let (mut writer, response) = StreamWriter::open(formatter, state.keep_alive, sizes.repeated / n);
-        let (state, model, closed) = (state.clone(), model.clone(), writer.closed());
+        let state = state.clone();
+        let model = model.clone();
+        let closed = writer.closed();
         tokio::spawn(async move {
             let _held = (admitted, reservation);
             let send = async {
@@ -251,7 +255,8 @@ async fn collect(
     unread: &Reservation,
     budget: &RequestBudget,
 ) -> Result<CollectedOutput, ApiError> {
-    let (mut collected, mut bytes) = (Vec::from_iter((0..choices.running()).map(|_| ChoiceOutput::default())), 0);
+    let mut collected = Vec::from_iter((0..choices.running()).map(|_| ChoiceOutput::default()));
+    let mut bytes = 0;
     while let Some((index, event)) = choices.next(formatter.details()).await {
         let choice = &mut collected[index];
         match event {

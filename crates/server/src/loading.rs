@@ -28,7 +28,8 @@ pub(super) fn router(progress: Arc<LoadProgress>, origins: Vec<String>) -> Route
 
 async fn unavailable(State(progress): State<Arc<LoadProgress>>, body: Body) -> Response {
     // Closing a connection with unread data resets it, and a client that is still sending would not see the response.
-    let (mut parts, mut discarded) = (body.into_data_stream(), 0);
+    let mut parts = body.into_data_stream();
+    let mut discarded = 0;
     while discarded < MAX_DISCARDED_BYTES
         && let Some(Ok(part)) = parts.next().await
     {

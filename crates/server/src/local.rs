@@ -44,7 +44,8 @@ impl LocalApi {
         body: Value,
         mut print: impl FnMut(String) -> anyhow::Result<()>,
     ) -> anyhow::Result<LocalReply> {
-        let (state, failed) = (&self.0, |error: ApiError| anyhow!(error.message));
+        let state = &self.0;
+        let failed = |error: ApiError| anyhow!(error.message);
         let fields = Fields::from(serde_json::from_value::<serde_json::Map<_, _>>(body)?);
         let model = model::generating(state, &fields).await.map_err(failed)?;
         let prepare = async {
@@ -69,7 +70,8 @@ impl LocalApi {
                 ChoiceEvent::Failed(error) => return Err(failed(error).context("generation failed")),
                 ChoiceEvent::Finished(finish, last) => {
                     print(last.text)?;
-                    let (total, tokens) = (started.elapsed(), generation.new_tokens);
+                    let total = started.elapsed();
+                    let tokens = generation.new_tokens;
                     let ttft = generation.timings.first().map_or(total, |first| first - started);
                     let prompt_tokens = generation.prompt_tokens;
                     return Ok(LocalReply { prompt_tokens, tokens, finish_reason: finish.reason, ttft, total });

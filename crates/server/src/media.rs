@@ -61,7 +61,8 @@ fn get(options: &MediaOptions, url: &str, deadline: Instant) -> Result<Response<
 fn decompressed(response: Response<Body>) -> Result<(Box<dyn Read + Send>, Option<u64>)> {
     let encoding = response.headers().get("content-encoding").map(|value| value.as_bytes().to_ascii_lowercase());
     let body = response.into_body();
-    let (size, reader) = (body.content_length(), body.into_reader());
+    let size = body.content_length();
+    let reader = body.into_reader();
     Ok(match encoding.as_deref() {
         Some(b"gzip" | b"x-gzip") => (Box::new(MultiGzDecoder::new(reader)), None),
         Some(b"deflate") => (Box::new(ZlibDecoder::new(reader)), None),

@@ -73,7 +73,8 @@ async fn answer(state: &Arc<ServerState>, call: ApiCall, size: usize) -> Vec<u8>
     match call {
         ApiCall::Images { key, model, salt, images } => {
             let load = async {
-                let (_caller, reservation) = (state.authorize(key).await?, state.budget.open());
+                let _caller = state.authorize(key).await?;
+                let reservation = state.budget.open();
                 reservation.grow(2 * size).await?;
                 images.load_here(state, model, &reservation, salt).await
             };

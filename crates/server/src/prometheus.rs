@@ -6,11 +6,13 @@ use std::fmt::Write as _;
 /// One text with the series of all `parts`, in which each family appears once. A part may come with a model's name. Its series
 /// then get that as the label `model_name`, unless they have the label already.
 pub(super) fn join(parts: &[(Option<String>, String)]) -> String {
-    let (mut families, mut positions) = (Vec::<String>::new(), HashMap::new());
+    let mut families = Vec::<String>::new();
+    let mut positions = HashMap::new();
     for (model, text) in parts {
         let escape = |name: &String| name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
         let label = model.as_ref().map(|name| format!("model_name=\"{}\"", escape(name)));
-        let (mut family, mut is_new) = (0, false);
+        let mut family = 0;
+        let mut is_new = false;
         for line in text.lines().filter(|line| *line != "# EOF") {
             if let Some(rest) = line.strip_prefix("# HELP ") {
                 family = *positions.entry(rest.split(' ').next()).or_insert(families.len());

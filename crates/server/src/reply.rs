@@ -135,7 +135,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_reply_is_written_as_it_is_read_and_ends_with_its_client() {
-        let (budget, (ended, end)) = (RequestBudget::new(budget::MIN_BYTES), tokio::sync::oneshot::channel());
+        let budget = RequestBudget::new(budget::MIN_BYTES);
+        let (ended, end) = tokio::sync::oneshot::channel();
         let endless = move |sink: &mut ReplySink| {
             let written = sink.object(&Object(|| (0u64..).map(|key| (key, "a".repeat(1000)))), None);
             ended.send(written.is_err()).unwrap();

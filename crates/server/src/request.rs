@@ -222,7 +222,8 @@ impl GenerationOptions {
     }
 
     pub(super) fn check_choices(&self, prompts: usize) -> Result<(), ApiError> {
-        let (n, limit) = (self.n, self.policy.max_choices);
+        let n = self.n;
+        let limit = self.policy.max_choices;
         if prompts.saturating_mul(n) > limit {
             let remedy = "send several requests, or raise --max-waiting";
             let message = format!("{prompts} prompts times n = {n} is more than {limit} choices; {remedy}");

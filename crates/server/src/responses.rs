@@ -45,8 +45,8 @@ pub(super) async fn responses(
 ) -> Result<Response, ApiError> {
     let arrival = RequestArrival::now();
     let mut fields = Fields::from_body(body).await?;
-    let (model, stores) =
-        (crate::model::generating(&state, &fields).await?, ResponseStores { state: state.clone(), caller });
+    let model = crate::model::generating(&state, &fields).await?;
+    let stores = ResponseStores { state: state.clone(), caller };
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
     let (history, holder) = match &previous {
         Some(id) => stores.history(id, state.max_upload_bytes()).await?,
@@ -90,10 +90,14 @@ async fn referenced_items(fields: &Fields, stores: &ResponseStores) -> Result<Re
         |item: &Value| item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null();
     let items = fields.get("input").and_then(Value::as_array).into_iter().flatten().enumerate();
     let ids = items.filter(|(_, item)| is_reference(item)).filter_map(|(index, it)| Some((index, it["id"].as_str()?)));
-    let (ids, mut seen, mut found, mut bytes) = (Vec::from_iter(ids), BTreeSet::new(), BTreeMap::new(), 0);
+    let ids = Vec::from_iter(ids);
+    let mut seen = BTreeSet::new();
+    let mut found = BTreeMap::new();
+    let mut bytes = 0;
     let distinct = ids.iter().filter(|(_, id)| seen.insert(*id));
     let lookups = Vec::from_iter(distinct.map(|(index, id)| async move { (*id, stores.item(id, *index).await) }));
-    let (mut items, max_bytes) = (stream::iter(lookups).buffered(CONCURRENCY), stores.state.max_upload_bytes());
+    let mut items = stream::iter(lookups).buffered(CONCURRENCY);
+    let max_bytes = stores.state.max_upload_bytes();
     while let Some((id, item)) = items.next().await {
         bytes += found.entry(id).or_insert(item?).len();
         if bytes > max_bytes {

@@ -9,8 +9,10 @@ const HEADER_ALIGNMENT: usize = 64;
 
 /// `experts` has whole rows of `shape`. As in vLLM, an element is one byte if that can number the experts.
 pub(super) fn encode(experts: &[u16], shape: RoutingShape) -> String {
-    let (is_wide, RoutingShape { layers, chosen, .. }) = (shape.experts > 256, shape);
-    let (dtype, tokens) = (if is_wide { "<u2" } else { "|u1" }, experts.len() / shape.width());
+    let is_wide = shape.experts > 256;
+    let RoutingShape { layers, chosen, .. } = shape;
+    let dtype = if is_wide { "<u2" } else { "|u1" };
+    let tokens = experts.len() / shape.width();
     let header = format!("{{'descr': '{dtype}', 'fortran_order': False, 'shape': ({tokens}, {layers}, {chosen}), }}");
     let prefix = MAGIC.len() + size_of::<u16>();
     let len = (prefix + header.len() + 1).next_multiple_of(HEADER_ALIGNMENT) - prefix;

@@ -95,7 +95,8 @@ pub(super) async fn score(
     model.scorer()?;
     let given = |names: &[&str; 2]| names.iter().filter(|name| fields.get(name).is_some()).count();
     let names = PAIR_FIELDS.into_iter().rev().max_by_key(given).unwrap_or(PAIR_FIELDS[0]);
-    let (id, pairs) = (response_id("score", &headers, &fields)?, fields.aside(|| Pairs::read(&fields, names))?);
+    let id = response_id("score", &headers, &fields)?;
+    let pairs = fields.aside(|| Pairs::read(&fields, names))?;
     let (scores, summary) = pairs.score(&state, caller, model, fields, 0).await?;
     summary.respond(ENTRY_BYTES * scores.len(), move |summary, sink| {
         let entry = |(index, score): (usize, &f32)| Score { index, object: "score", score: (*score).into() };
@@ -114,8 +115,8 @@ pub(super) async fn rerank(
     model.scorer()?;
     // Unlike the queries of /v1/score, it cannot be an array.
     fields.string("query")?;
-    let (id, pairs) =
-        (response_id("score", &headers, &fields)?, fields.aside(|| Pairs::read(&fields, ["query", "documents"]))?);
+    let id = response_id("score", &headers, &fields)?;
+    let pairs = fields.aside(|| Pairs::read(&fields, ["query", "documents"]))?;
     let top_n = fields.count("top_n")?.filter(|count| *count > 0).unwrap_or(usize::MAX);
     let documents = fields.bool("return_documents")?.unwrap_or(true).then(|| pairs.documents.clone());
     let kept_bytes = documents.iter().flatten().map(|text| text.len()).sum();
@@ -139,9 +140,11 @@ pub(super) async fn classify(
 ) -> Result<Response, ApiError> {
     let fields = Fields::with_tokens(body, TokenField::Input).await?;
     let model = &crate::model::of(&state, &fields).await?;
-    let (labels, head) = (model.classifier()?.labels.clone(), Head::read(&fields, model)?);
+    let labels = model.classifier()?.labels.clone();
+    let head = Head::read(&fields, model)?;
     let _admitted = state.admit()?;
-    let (id, work) = (response_id("classify", &headers, &fields)?, common_work(&fields, caller, model)?);
+    let id = response_id("classify", &headers, &fields)?;
+    let work = common_work(&fields, caller, model)?;
     let inputs = pooling::inputs::read(fields, model, &work).await?;
     let Pooled { mut vectors, summary } = pooling::compute(&state, model, work, inputs, 0).await?;
     let bytes = ENTRY_BYTES * vectors.iter().len() + 5 * vectors.bytes();
@@ -150,7 +153,8 @@ pub(super) async fn classify(
         let data = LazyArray(|| {
             vectors.iter().enumerate().map(|(index, probs)| {
                 let best = (0..probs.len()).rev().max_by(|a, b| probs[*a].total_cmp(&probs[*b]));
-                let (label, num_classes) = (best.and_then(|best| labels.get(best)), probs.len());
+                let label = best.and_then(|best| labels.get(best));
+                let num_classes = probs.len();
                 Class { index, label, probs: LazyArray(move || probs.iter().map(|it| f64::from(*it))), num_classes }
             })
         });
@@ -198,9 +202,11 @@ struct Pairs {
 
 impl Pairs {
     fn read(fields: &Fields, [first, field]: [&'static str; 2]) -> Result<Self, ApiError> {
-        let (queries, documents) = (texts(fields, first)?, texts(fields, field)?);
+        let queries = texts(fields, first)?;
+        let documents = texts(fields, field)?;
         if queries.len() > 1 && queries.len() != documents.len() {
-            let (queries, documents) = (queries.len(), documents.len());
+            let queries = queries.len();
+            let documents = documents.len();
             let message = format!("`{first}` must have one text, or {documents} as `{field}` has, not {queries}");
             return Err(ApiError::field(first, message));
         }
@@ -216,18 +222,21 @@ impl Pairs {
         mut fields: Fields,
         kept_bytes: usize,
     ) -> Result<(Vec<f32>, Summary), ApiError> {
-        let (Self { queries, documents, field }, config) = (self, model.scorer()?);
+        let Self { queries, documents, field } = self;
+        let config = model.scorer()?;
         let _admitted = state.admit()?;
         // Each pair has a copy of the query.
         if let ([query], Some(_)) = (&queries[..], &config.classifier) {
             fields.include(query.len() * (documents.len() - 1), 0).await?;
         }
-        let (work, head) = (common_work(&fields, caller, model)?, Head::read(&fields, model)?);
+        let work = common_work(&fields, caller, model)?;
+        let head = Head::read(&fields, model)?;
         let mut tokenizing = Tokenizing::read(&fields, field, model, &work)?;
         tokenizing.read_template(&fields)?;
         let limit =
             |field| Ok::<_, ApiError>(fields.count(field)?.filter(|tokens| (1..model.max_len).contains(tokens)));
-        let (query_limit, document_limit) = (limit("max_tokens_per_query")?, limit("max_tokens_per_doc")?);
+        let query_limit = limit("max_tokens_per_query")?;
+        let document_limit = limit("max_tokens_per_doc")?;
         drop(fields);
         let query_count = queries.len();
         let queries = queries.into_iter().map(|text| (text, query_limit));

@@ -58,8 +58,10 @@ pub struct ServingNode {
 impl ServingNode {
     /// `models` is as for [`run`]. `role` must not be a follower's.
     pub fn start(models: &[ServeOptions], runtime: &Runtime, role: &mut ProcessRole, duty: Duty) -> Result<Self> {
-        let (options, _entered) = (&models[0], runtime.enter());
-        let (entrance, rank) = (Entrance::open(options, role, duty)?, role.rank.as_ref());
+        let options = &models[0];
+        let _entered = runtime.enter();
+        let entrance = Entrance::open(options, role, duty)?;
+        let rank = role.rank.as_ref();
         let is_for_peers = duty != Duty::Server && options.http.address.is_none();
         let any = HttpAddress::Tcp(Endpoint { host: Some(entrance.bootstrap.listen.ip().to_string()), port: 0 });
         // Bind before loading the model: a port in use fails at once, and probes see the progress.
@@ -72,7 +74,8 @@ impl ServingNode {
             url = url.replacen("http://", "https://", 1);
         }
         // All ranks have the same options, so one speaks for them.
-        let (address, speaks) = (listener.address(), !is_for_peers && rank.is_none_or(|rank| rank.rank == 0));
+        let address = listener.address();
+        let speaks = !is_for_peers && rank.is_none_or(|rank| rank.rank == 0);
         let notes = if speaks { access_notes(options, address)? } else { Vec::new() };
         let usage_log = usage_log(options, address)?;
         let server = HttpServer::loading(listener, entrance.progress.clone(), options.access.allow_origin.clone());
@@ -139,7 +142,8 @@ fn access_notes(options: &ServeOptions, http: Option<SocketAddr>) -> Result<Vec<
 }
 
 fn configure(options: &ServeOptions, node: Arc<Node>) -> ServerState {
-    let (allowed, memory) = (options.media.clone(), host::allocatable_memory());
+    let allowed = options.media.clone();
+    let memory = host::allocatable_memory();
     let fetch = Arc::new(move |url: &str, deadline| media::fetch(&allowed, url, deadline));
     ServerState::new(node)
         .with_origins(options.access.allow_origin.clone())

@@ -47,7 +47,8 @@ async fn sleep(State(state): Shared, Query(query): Parameters) -> Result<Json<Va
 /// Returns once the latest models are resident again, and ends a pause as vLLM does. The tag `weights` without `kv_cache`
 /// only allows updates.
 async fn wake_up(State(state): Shared, Query(query): Query<Vec<(String, String)>>) -> Result<Json<Value>, ApiError> {
-    let (residence, _admitted) = (&state.residence, state.admit()?);
+    let residence = &state.residence;
+    let _admitted = state.admit()?;
     let tags: Vec<_> = query.into_iter().filter(|(name, _)| name == "tags").map(|(_, tag)| tag).collect();
     let reply = Json(json!({"status": "awake", "tags": (!tags.is_empty()).then_some(&tags)}));
     if tags.iter().any(|tag| tag == "weights") && tags.iter().all(|tag| tag != "kv_cache") {

@@ -30,7 +30,8 @@ pub(super) struct DetailOptions {
 
 impl DetailOptions {
     pub(super) fn read(fields: &Fields, stream: bool, policy: RequestPolicy) -> Result<Self, ApiError> {
-        let (limit, from) = (policy.max_logprobs as usize, fields.count(ROUTING_START)?.unwrap_or(0));
+        let limit = policy.max_logprobs as usize;
+        let from = fields.count(ROUTING_START)?.unwrap_or(0);
         let invalid = |problem: &str| Err(ApiError::field("prompt_logprobs", format!("`prompt_logprobs` {problem}")));
         match fields.count("prompt_logprobs")? {
             Some(_) if stream => invalid("needs `stream` to be false"),

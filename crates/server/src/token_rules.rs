@@ -41,7 +41,8 @@ pub(super) fn read(fields: &Fields, model: &Model, suppressed: &[u32]) -> Result
 /// As in vLLM, a word is also banned after a space, if that only changes its tokens and adds none.
 fn bad_words(fields: &Fields, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, ApiError> {
     const FIELD: &str = "bad_words";
-    let (mut banned, mut bytes) = (Vec::new(), 0);
+    let mut banned = Vec::new();
+    let mut bytes = 0;
     for word in fields.array(FIELD)?.into_iter().flatten() {
         let word = word.as_str().ok_or_else(|| type_error(FIELD, "an array of strings", word))?.trim_start();
         bytes += word.len() + 1;
@@ -49,7 +50,8 @@ fn bad_words(fields: &Fields, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, Api
             return Err(ApiError::field(FIELD, format!("`{FIELD}` may have at most {MAX_WORD_BYTES} bytes in all")));
         }
         let encode = |word: &str| text.encode(word, false).map_err(|error| tokenize_error(FIELD, &error));
-        let (plain, spaced) = (encode(word)?, encode(&format!(" {word}"))?);
+        let plain = encode(word)?;
+        let spaced = encode(&format!(" {word}"))?;
         if plain.is_empty() {
             return Err(ApiError::field(FIELD, format!("`{FIELD}` must not contain an empty or blank string")));
         }

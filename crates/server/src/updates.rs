@@ -114,7 +114,8 @@ fn required(fields: &Fields, name: &str) -> Result<String, ApiError> {
 }
 
 async fn load(subject: &UpdatedModel, fields: &Fields, replaces: bool) -> Result<String, ApiError> {
-    let (name, given) = (required(fields, "lora_name")?, PathBuf::from(required(fields, "lora_path")?));
+    let name = required(fields, "lora_name")?;
+    let given = PathBuf::from(required(fields, "lora_path")?);
     Updates::check_adapter_name(&name)?;
     if subject.check_adapter_name(&name).await? && !replaces && !subject.is_loaded() {
         return Err(UpdateError::already_loaded(&name).into());
@@ -222,7 +223,8 @@ async fn weight_info(subject: UpdatedModel) -> Reply {
 }
 
 async fn world_size(subject: UpdatedModel, Query(parameters): Parameters) -> Reply {
-    let (with_others, own) = (flag(&parameters, "include_dp")?.unwrap_or(true), subject.setup().await?.ranks);
+    let with_others = flag(&parameters, "include_dp")?.unwrap_or(true);
+    let own = subject.setup().await?.ranks;
     let others = subject.other_instances(|row| row.profile.layout.tensor.saturating_mul(row.profile.layout.pipeline));
     Ok(Json(json!({"world_size": others.into_iter().filter(|_| with_others).fold(own, u32::saturating_add)})))
 }
@@ -234,7 +236,8 @@ async fn server_info(subject: UpdatedModel, Query(parameters): Parameters) -> Re
         Some("json") => false,
         Some(_) => return Err(ApiError::field("config_format", "`config_format` must be text or json")),
     };
-    let (setup, own) = (subject.setup().await?, subject.model());
+    let setup = subject.setup().await?;
+    let own = subject.model();
     let config = json!({
         "model_config": {
             "model": own.root,

@@ -36,7 +36,8 @@ impl FromRequest<Arc<ServerState>> for BodyUpload {
 
 impl BodyUpload {
     async fn read(body: Body, record: Arc<RequestRecord>, state: &ServerState) -> Result<Self, ApiError> {
-        let (limit, begun) = (state.max_upload_bytes(), record.begin());
+        let limit = state.max_upload_bytes();
+        let begun = record.begin();
         // It is 0 for a body that is compressed or sent in chunks.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         let mut parts = Parts { stream: body.into_data_stream(), started: Instant::now(), received: 0 };

@@ -46,7 +46,8 @@ impl Config {
             Baseline::NoHelpers => ("no-helpers", Routing::Pooled),
         };
         let mut config = Self { mode: mode.into(), routing, ..self.clone() };
-        let (setup, n) = (&mut config.setup, self.instances);
+        let setup = &mut config.setup;
+        let n = self.instances;
         setup.schedule.share_prompts = SharePrompts::Off;
         if baseline != Baseline::NoHelpers {
             // A host tier is then only a cache: a request running from it would block its instance for many minutes.

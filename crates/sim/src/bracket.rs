@@ -29,7 +29,8 @@ impl Bracket {
 
     /// The steps are even, so that the search does not skip the speeds that pass if low ones fail too.
     pub fn below(ceiling: f64, precision: f64) -> Self {
-        let (steps, bounds) = ((1.0 / DESCENT, 1.0 / DESCENT), LOWEST * ceiling..=ceiling);
+        let steps = (1.0 / DESCENT, 1.0 / DESCENT);
+        let bounds = LOWEST * ceiling..=ceiling;
         Self { passed: 0.0, failed: Some(ceiling), speed: DESCENT * ceiling, steps, bounds, precision }
     }
 

@@ -69,8 +69,8 @@ pub fn best(
     objectives: Objectives,
     mut run: impl FnMut(f64, Config) -> Report,
 ) -> Capacity {
-    let (mut best, mut leader) =
-        (search(&configs[0], [first; 2], (objectives, PRECISION), true, &mut run), configs[0].clone());
+    let mut best = search(&configs[0], [first; 2], (objectives, PRECISION), true, &mut run);
+    let mut leader = configs[0].clone();
     let others = configs[1..].iter().map(|config| (Some(config), None));
     for (other, chunk) in others.chain(chunks.iter().map(|chunk| (None, Some(*chunk)))) {
         let Some(failed_at) = best.failed_at.filter(|_| best.report.violation.is_none()) else { break };

@@ -25,7 +25,8 @@ impl<'a> Ceiling<'a> {
 
     /// The device time in ns for the first `tokens` tokens of job `index`.
     pub fn work_ns(&self, index: usize, tokens: u32) -> f64 {
-        let (cost, prompt) = (self.config.hardware().0, self.config.jobs[index].prompt);
+        let cost = self.config.hardware().0;
+        let prompt = self.config.jobs[index].prompt;
         (cost.work_ns(prompt, tokens) - cost.work_ns(prompt, self.repeated[index])).max(0.0)
     }
 

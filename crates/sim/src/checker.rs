@@ -21,8 +21,10 @@ pub fn instance(it: &Instance) -> Result<(), Problem> {
     it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
     let mut own = it.steps.iteration.scheduler.audit(it.steps.detached())?;
     for (number, (_, manager)) in it.worker.control.controller().rmanagers().enumerate() {
-        let (main, name) = (manager.pool().ok_or("there is no pool")?, ["main pool", "host tier"][number]);
-        let (transfers, guests) = (&it.worker.driver.transfers, manager.guests());
+        let main = manager.pool().ok_or("there is no pool")?;
+        let name = ["main pool", "host tier"][number];
+        let transfers = &it.worker.driver.transfers;
+        let guests = manager.guests();
         let references = [std::mem::take(&mut own), transfers.references(&main), guests.audit(&main)?].concat();
         let lent = manager.withheld() - guests.taken();
         pool(manager, (&main, lent), references).map_err(|broken| format!("{name}: {broken}"))?;
@@ -39,7 +41,8 @@ pub fn instance(it: &Instance) -> Result<(), Problem> {
 
 /// The manager counts `counted` blocks of `pool` as lent. `references` are those to it other than its loans'.
 fn pool(manager: &RManager, (pool, counted): (&KvPool, u32), mut references: Vec<BlockRef>) -> Result<(), Problem> {
-    let (table, loans) = (pool.table(), || manager.loans().filter(|record| record.pool.shape() == pool.shape()));
+    let table = pool.table();
+    let loans = || manager.loans().filter(|record| record.pool.shape() == pool.shape());
     table.check_invariants()?;
     pool.cache().check_invariants()?;
     for record in loans() {
@@ -59,7 +62,8 @@ fn pool(manager: &RManager, (pool, counted): (&KvPool, u32), mut references: Vec
         }
         expected[block.index as usize] += 1;
     }
-    let (mut lent, mut is_lent) = (0, vec![false; table.len() as usize]);
+    let mut lent = 0;
+    let mut is_lent = vec![false; table.len() as usize];
     for block in loans().flat_map(|record| &record.blocks) {
         lent += u32::from(!std::mem::replace(&mut is_lent[block.index as usize], true));
     }
@@ -140,7 +144,8 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), Problem> {
 /// Checks that creditors and debtors agree on all loans once the cluster is quiescent.
 pub fn settled(all: &[&Instance]) -> Result<(), Problem> {
     type Loan = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
-    let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
+    let mut given: Vec<Loan> = Vec::new();
+    let mut taken: Vec<Loan> = Vec::new();
     for it in all {
         let controller = it.worker.control.controller();
         for (creditor, manager) in controller.rmanagers() {

@@ -93,7 +93,8 @@ fn histogram() -> Histogram<u64> {
 impl Clients {
     /// The workload begins at `start`. The jobs of the warm-up are left out of the latencies.
     pub fn new(config: &Config, start: Duration) -> Self {
-        let (jobs, warm_up) = (&config.jobs, config.warm_up);
+        let jobs = &config.jobs;
+        let warm_up = config.warm_up;
         let request = |(index, job): (usize, &Job)| ClientRequest {
             state: State::Unassigned,
             model: config.class_of(index),
@@ -111,8 +112,8 @@ impl Clients {
             cached: 0,
             expected: None,
         };
-        let (mut requests, mut latest): (Vec<ClientRequest>, BTreeMap<u64, usize>) =
-            (jobs.iter().enumerate().map(request).collect(), BTreeMap::new());
+        let mut requests: Vec<ClientRequest> = jobs.iter().enumerate().map(request).collect();
+        let mut latest: BTreeMap<u64, usize> = BTreeMap::new();
         for (index, job) in jobs.iter().enumerate() {
             for &previous in job.follows().filter_map(|session| latest.get(&session)) {
                 requests[index].awaited += 1;
@@ -143,9 +144,11 @@ impl Clients {
 
     /// Request `index` has ended. Returns the turns that now have their time of arrival.
     pub fn release_followers(&mut self, now: Duration, index: usize, jobs: &mut [Job]) -> Vec<usize> {
-        let (mut ready, mut followers) = (Vec::new(), std::mem::take(&mut self.requests[index].followers));
+        let mut ready = Vec::new();
+        let mut followers = std::mem::take(&mut self.requests[index].followers);
         while let Some(next) = followers.pop() {
-            let (request, arrival) = (&mut self.requests[next], now + jobs[next].pause.unwrap_or_default());
+            let request = &mut self.requests[next];
+            let arrival = now + jobs[next].pause.unwrap_or_default();
             if request.state == State::Done {
                 continue;
             }
@@ -193,7 +196,8 @@ impl Clients {
         weights: Option<Weights>,
     ) -> Result<usize, Problem> {
         let request = &mut self.requests[index];
-        let (expected, at) = (request.expected.as_ref().map_or(&[][..], |(output, _)| output), request.tokens);
+        let expected = request.expected.as_ref().map_or(&[][..], |(output, _)| output);
+        let at = request.tokens;
         if expected.get(at) != Some(&token) {
             let count = expected.len();
             return Err(Problem(format!(
@@ -213,13 +217,15 @@ impl Clients {
     }
 
     pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), Problem> {
-        let (counts, request) = (self.counts(index), &mut self.requests[index]);
+        let counts = self.counts(index);
+        let request = &mut self.requests[index];
         if request.expected.take().is_none_or(|(output, _)| request.tokens == 0 && !output.is_empty()) {
             return Err(Problem(format!("request {index} has completed twice, or without a token")));
         }
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
-        let (first, count) = (request.first_token.unwrap_or(now), request.tokens as u64);
+        let first = request.first_token.unwrap_or(now);
+        let count = request.tokens as u64;
         if counts && request.model > 0 {
             let [ttft, inter_token] =
                 self.other_models.entry(request.model).or_insert_with(|| [histogram(), histogram()]);
@@ -250,7 +256,8 @@ impl Clients {
         let arrived = || counted().map(|(_, it)| it).filter(|it| it.arrived <= now && it.state != State::TooLong);
         let late = |limit| arrived().filter(|it| it.first_token.unwrap_or(now) - it.arrived > limit).count();
         let limit = u64::try_from(objectives.inter_token.as_micros()).unwrap_or(u64::MAX);
-        let (slow, all) = (self.inter_token.len() - self.inter_token.count_between(0, limit), counted().count());
+        let slow = self.inter_token.len() - self.inter_token.count_between(0, limit);
+        let all = counted().count();
         late(objectives.ttft).max(slow as usize) > all / 10 || late(objectives.ttft_p99) > all / 100
     }
 

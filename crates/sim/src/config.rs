@@ -49,7 +49,8 @@ pub struct Setup {
 impl Setup {
     /// The memory available to one request if other pools lend `lendable` rBlocks.
     pub fn capacity(&self, lendable: usize) -> Capacity {
-        let (local, block_tokens) = (self.cost.blocks as usize, self.cost.block_tokens as usize);
+        let local = self.cost.blocks as usize;
+        let block_tokens = self.cost.block_tokens as usize;
         Capacity { local, lendable: Some(lendable), groups: self.local_groups, block_tokens }
     }
 
@@ -275,7 +276,8 @@ impl Config {
         let span = Duration::from_secs(25);
         let mut faults = fault::random_faults(&mut rng, instances, stages as usize, span);
         if rng.random_bool(0.25) {
-            let (at_ms, node) = (rng.random_range(0..span.as_millis() as u64), rng.random_range(0..instances));
+            let at_ms = rng.random_range(0..span.as_millis() as u64);
+            let node = rng.random_range(0..instances);
             faults.push(Timed { at_ms, fault: Fault::Clear { node } });
             faults.sort_by_key(|timed| timed.at_ms);
         }
@@ -283,7 +285,9 @@ impl Config {
             let tenants = rng.random_range(1..=3);
             workload::conversations(&mut rng, SMALL_REQUESTS, 1.5, tokens * 3 / 2, tenants)
         } else {
-            let (prompt, output, long) = ((4, tokens / 3), (4, tokens / 2), (tokens / 2, tokens * 5 / 4));
+            let prompt = (4, tokens / 3);
+            let output = (4, tokens / 2);
+            let long = (tokens / 2, tokens * 5 / 4);
             Synthetic { requests: SMALL_REQUESTS, rate: 1.5, prompt, output, long_share: 0.25, long }.jobs(seed)
         };
         let local_groups = match seed % 5 {
@@ -388,7 +392,8 @@ impl Config {
         setup.host_blocks *= u32::from(rng.random_bool(0.4));
         let slowness = [0.005, 0.05, 0.5][rng.random_range(0..3)];
         (setup.cost.fixed_ns, setup.cost.row_ns) = (setup.cost.fixed_ns * slowness, setup.cost.row_ns * slowness);
-        let (pool, cluster) = (setup.capacity(0).tokens() as u32, self.capacity(0).tokens() as u32);
+        let pool = setup.capacity(0).tokens() as u32;
+        let cluster = self.capacity(0).tokens() as u32;
         self.jobs = workload::bursts(rng, SMALL_REQUESTS, pool, cluster);
         Self { forwards: rng.random_bool(0.6), truncates: true, ..self }
     }
@@ -434,8 +439,8 @@ impl Config {
         let shape = setup.cost.of_stage().shape();
         let lends = |peer: usize| {
             let other = self.setup_of(peer);
-            let (own_shape, limit) =
-                (other.cost.of_stage().shape(), (f64::from(other.cost.blocks) * other.lend) as u32);
+            let own_shape = other.cost.of_stage().shape();
+            let limit = (f64::from(other.cost.blocks) * other.lend) as u32;
             let suits = self.memory_node(peer).is_some() || self.stages_of(slot).is_multiple_of(self.stages_of(peer));
             let host = (f64::from(other.host_blocks) * other.host_lend()) as u32;
             if own_shape == shape {

@@ -264,7 +264,8 @@ impl CostModel {
         if self.weight_bytes == 0 || self.token_bytes == 0 {
             return Err("the cost model needs weight_bytes and token_bytes to size the pool".into());
         }
-        let (weights, block) = (self.weight_bytes as f64, self.token_bytes as f64 * f64::from(self.block_tokens));
+        let weights = self.weight_bytes as f64;
+        let block = self.token_bytes as f64 * f64::from(self.block_tokens);
         let device = (weights + block * f64::from(self.blocks)) / f64::from(self.stages);
         let least = ((weights + 4.0 * block) / device).ceil();
         if f64::from(stages) < least {
@@ -315,7 +316,8 @@ impl CostModel {
         let freed = u64::from(n.max(1) - 1) * self.weight_bytes / self.block_bytes().max(1);
         let blocks = u64::from(self.blocks) * u64::from(n.max(1)) + freed;
         let ranks = self.ranks * n.max(1);
-        let ((latency_ns, row_ns), n) = (self.all_reduces_ns(n, self.query_bytes), f64::from(n.max(1)));
+        let (latency_ns, row_ns) = self.all_reduces_ns(n, self.query_bytes);
+        let n = f64::from(n.max(1));
         Self {
             blocks: u32::try_from(blocks).unwrap_or(u32::MAX),
             ranks,
@@ -343,7 +345,8 @@ impl CostModel {
 
     /// What the all-reduces of `n` devices add to a step, and to a row whose hidden states have `bytes` in all layers.
     pub fn all_reduces_ns(&self, n: u32, bytes: u64) -> (f64, f64) {
-        let (n, hosts) = (f64::from(n.max(1)), f64::from(n.max(1).div_ceil(self.host_instances)));
+        let hosts = f64::from(n.max(1).div_ceil(self.host_instances));
+        let n = f64::from(n.max(1));
         // A ring sends each byte almost twice. A switch that adds the parts itself needs little more than once.
         let sent = |members: f64| (2.0 * (members - 1.0) / members).min(1.0 + 1.0 / members);
         let per_host = n / hosts;
@@ -442,7 +445,8 @@ impl CostModel {
     /// The least device time in ns in which the first `tokens` tokens of a request with `prompt` prompt tokens can be
     /// computed: in batches so large that reading the weights is free, and without exchanges.
     pub fn work_ns(&self, prompt: u32, tokens: u32) -> f64 {
-        let (prefilled, tokens) = (f64::from(prompt.min(tokens)), f64::from(tokens));
+        let prefilled = f64::from(prompt.min(tokens));
+        let tokens = f64::from(tokens);
         let pairs = |tokens: f64| tokens * tokens / 2.0;
         let top_k = self.sparse.map_or(f64::INFINITY, |indexer| indexer.top_k as f64);
         let attended = |tokens: f64| pairs(tokens) - pairs((tokens - top_k).max(0.0));

@@ -77,7 +77,8 @@ pub struct Debtor {
 
 impl Debtor {
     pub fn new(instance: InstanceId, life: u64, shape: KvShape, cost: &CostModel) -> Self {
-        let (kv_heads, head_dim) = (shape.kv_heads as usize, shape.head_dim as usize);
+        let kv_heads = shape.kv_heads as usize;
+        let head_dim = shape.head_dim as usize;
         let heads = AttentionShape { heads: kv_heads, kv_heads, head_dim, scale: 1.0, latent: None };
         let layers: Vec<_> = (0..shape.layers as usize).map(|kv| LayerAttention { heads, window: None, kv }).collect();
         let hello = LaneHello::new(instance, shape, &layers, 1 << 16, QueryDtype::F32, Key::default()).encode();

@@ -91,11 +91,13 @@ fn cost(rng: &mut ChaCha8Rng) -> CostModel {
 fn requests(rng: &mut ChaCha8Rng, cost: &CostModel, batch: u32, count: u32) -> (Vec<Job>, f64) {
     let context = cost.blocks * cost.block_tokens / batch;
     let output = pick(rng, &[100, 300, 600]).min(context / 2);
-    let (prompt, output) = ((context / 4, context * 2), (output / 2, output * 2));
+    let prompt = (context / 4, context * 2);
+    let output = (output / 2, output * 2);
     let synthetic = Synthetic { requests: count as usize, rate: 1.0, prompt, output, long_share: 0.0, long: prompt };
     let mut jobs = synthetic.jobs(rng.random());
     if rng.random_bool(0.3) {
-        let (documents, shared_tokens) = (u64::from(batch) * pick(rng, &[1, 4]), context / 2);
+        let documents = u64::from(batch) * pick(rng, &[1, 4]);
+        let shared_tokens = context / 2;
         jobs.iter_mut()
             .for_each(|job| (job.shared, job.shared_tokens) = (vec![rng.random_range(0..documents)], shared_tokens));
     }
@@ -125,8 +127,10 @@ fn setup(cost: CostModel) -> Setup {
 fn rollouts(seed: u64, variant: u64) -> Config {
     let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x7011);
     let cost = if rng.random() { cost(rng) } else { preset("h200").with_block_tokens(128) };
-    let (instances, group) = (rng.random_range(2..=4), pick(rng, &[1, 8, 16]));
-    let (prompt, output) = ((500, 2000), pick(rng, &[(2000, 4000), (3000, 6000)]));
+    let instances = rng.random_range(2..=4);
+    let group = pick(rng, &[1, 8, 16]);
+    let prompt = (500, 2000);
+    let output = pick(rng, &[(2000, 4000), (3000, 6000)]);
     let burst = Synthetic { requests: instances * ROLLOUTS, rate: 1e6, prompt, output, long_share: 0.0, long: prompt };
     let mut jobs = burst.jobs(mix(seed, variant));
     for (siblings, id) in jobs.chunks_mut(group).zip(0..) {
@@ -143,7 +147,9 @@ impl Config {
     /// Half of the later seeds have [other models](Self::with_drawn_neighbors) too.
     pub fn drawn(seed: u64) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xd7a3);
-        let (cost, engines, batch) = (cost(rng), rng.random_range(1..=4), length(rng, (5, 32)));
+        let cost = cost(rng);
+        let engines = rng.random_range(1..=4);
+        let batch = length(rng, (5, 32));
         let load: f64 = pick(rng, &[0.1, 0.6, 0.9, 1.2, 2.0, 1000.0]);
         // A lighter load has fewer requests, and lasts equally long.
         let count = f64::from(engines * (BATCHES * batch).max(100)) * load.min(1.0);
@@ -158,7 +164,8 @@ impl Config {
         let mut faults = Vec::new();
         if !memory_nodes.is_empty() && rng.random_bool(0.2) {
             let span = Duration::from_secs_f64(jobs.len() as f64 / rate.min(capacity * f64::from(engines)));
-            let (ms, reply_ms) = (2 * span.as_millis() as u64, length(rng, (10, 700)).into());
+            let ms = 2 * span.as_millis() as u64;
+            let reply_ms = length(rng, (10, 700)).into();
             faults.push(Timed { at_ms: 0, fault: Fault::Slow { node: engines as usize, ms, reply_ms } });
         }
         let setup = Setup {

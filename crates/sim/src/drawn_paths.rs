@@ -20,7 +20,8 @@ impl Config {
     /// Lets any node be the ingress, and adds some of: short queues, slow clients, other weights under the same name, and
     /// nodes that swap, whose loads may fail or hang, and which may keep several models resident. It also [adds](Self::add_lifecycles) sleep, drains and updates.
     pub(crate) fn with_small_paths(mut self) -> Self {
-        let (rng, engines) = (&mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x9a75), self.engines());
+        let rng = &mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x9a75);
+        let engines = self.engines();
         let swapping = if rng.random_bool(0.6) { rng.random_range(1..=engines) } else { 0 };
         self.paths = Paths {
             ingress: if rng.random_bool(0.3) { Ingress::First } else { Ingress::Any },
@@ -43,7 +44,8 @@ impl Config {
             self.jobs[index].output = 0;
         }
         for _ in 0..if swapping > 0 && !self.faults.is_empty() { 3 } else { 0 } {
-            let (node, ms) = (rng.random_range(0..swapping), rng.random_range(500..15_000));
+            let node = rng.random_range(0..swapping);
+            let ms = rng.random_range(500..15_000);
             let fault =
                 if rng.random_bool(0.5) { Fault::FailLoads { node, ms } } else { Fault::HangLoads { node, ms } };
             self.faults.push(Timed { at_ms: rng.random_range(0..20_000), fault });
@@ -57,12 +59,15 @@ impl Config {
     /// cluster's memory stays the same.
     fn add_lifecycles(&mut self) {
         let rng = &mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x11fe);
-        let (swapping, names, has_faults) = (self.paths.swapping, self.paths.names, !self.faults.is_empty());
+        let swapping = self.paths.swapping;
+        let names = self.paths.names;
+        let has_faults = !self.faults.is_empty();
         let span = self.jobs.last().map_or(0, |job| job.at.as_millis() as u64).max(2000);
         let mut faults = Vec::new();
         for _ in 0..if swapping > 0 { rng.random_range(0..=3) } else { 0 } {
-            let (node, name, ms) =
-                (rng.random_range(0..swapping), rng.random_range(0..names), rng.random_range(100..15_000));
+            let node = rng.random_range(0..swapping);
+            let name = rng.random_range(0..names);
+            let ms = rng.random_range(100..15_000);
             faults.push(if names == 1 || rng.random_bool(0.6) {
                 Fault::Sleep { node, ms }
             } else {
@@ -95,7 +100,8 @@ impl Config {
     /// seed, some nodes swap or sleep.
     pub fn training(seed: u64) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a19);
-        let (nodes, is_orderly) = (rng.random_range(2..=5), rng.random_bool(0.75));
+        let nodes = rng.random_range(2..=5);
+        let is_orderly = rng.random_bool(0.75);
         let training = Some(Training { is_orderly, deletes: is_orderly && rng.random_bool(0.5) });
         let swapping = if seed % 2 == 1 { rng.random_range(1..=nodes) } else { 0 };
         let names = if swapping > 0 { rng.random_range(1..=2) } else { 1 };
@@ -109,7 +115,8 @@ impl Config {
         };
         let setup = Setup { features: Default::default(), ..Self::small(0).setup };
         let mut config = Self { paths, every_event: false, ..Self::new(seed, nodes, setup, Vec::new()) };
-        let (mut at_ms, mut healthy_from) = (0, vec![0; nodes]);
+        let mut at_ms = 0;
+        let mut healthy_from = vec![0; nodes];
         for _ in 0..rng.random_range(4..16) {
             let update = rng.random_bool(0.8).then(|| Timed { at_ms, fault: config.draw_update(rng) });
             let called = update.as_ref().and_then(|update| update.nodes().pop()).filter(|_| rng.random_bool(0.6));
@@ -126,7 +133,8 @@ impl Config {
             }
             at_ms += ms(rng, 15_000.0);
         }
-        let (rate, short) = (8e3 / at_ms as f64, (4, 12));
+        let rate = 8e3 / at_ms as f64;
+        let short = (4, 12);
         config.jobs =
             Synthetic { requests: 8, rate, prompt: short, output: short, long_share: 0.0, long: short }.jobs(seed);
         config.name_jobs(|index| index % names);

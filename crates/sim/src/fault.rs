@@ -161,7 +161,8 @@ pub fn random_faults(rng: &mut ChaCha8Rng, instances: usize, stages: usize, span
 /// Generates two faults within `span` that leave a creditor alive, but slow, silent or lossy.
 pub fn random_impairments(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> [Timed; 2] {
     [(); 2].map(|()| {
-        let (node, ms) = (rng.random_range(0..instances), rng.random_range(500..20_000));
+        let node = rng.random_range(0..instances);
+        let ms = rng.random_range(500..20_000);
         let fault = match rng.random_range(0..3) {
             0 => Fault::Slow { node, ms, reply_ms: rng.random_range(20..900) },
             1 => Fault::Silent { node, ms },

@@ -61,7 +61,8 @@ impl Features {
 
     /// The tokens determine where the images are, so that prompts with a common prefix have the same.
     pub fn images(&self, prompt: &[u32]) -> Images {
-        let (mut spans, mut at) = (Vec::new(), 0);
+        let mut spans = Vec::new();
+        let mut at = 0;
         while at < prompt.len() && self.images.is_some() {
             let word = mix(prompt[at].into(), at as u64);
             let tokens = at..at + 1 + (word / IMAGE_DISTANCE % MAX_IMAGE_TOKENS) as usize;

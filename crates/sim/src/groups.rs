@@ -43,7 +43,8 @@ impl Resident {
 
     /// Like the options that a real node derives from a grant.
     pub fn setup_with(&self, grant: Grant, room: Room) -> Setup {
-        let (mut setup, pool) = (self.setup.clone(), grant.bytes.saturating_sub(self.setup.cost.weight_bytes));
+        let mut setup = self.setup.clone();
+        let pool = grant.bytes.saturating_sub(self.setup.cost.weight_bytes);
         if self.kind == Kind::Elastic {
             setup.cost = CostModel { blocks: (pool / setup.cost.block_bytes()) as u32, ..setup.cost };
         }
@@ -91,8 +92,8 @@ impl Config {
 
     /// The slots of the further seats of `node`.
     pub fn further_slots(&self, node: Slot) -> std::ops::Range<Slot> {
-        let (count, first) =
-            (self.further_seats(), self.instances + node.min(self.paths.swapping) * self.further_seats());
+        let count = self.further_seats();
+        let first = self.instances + node.min(self.paths.swapping) * self.further_seats();
         first..first + if self.paths.swaps(node) { count } else { 0 }
     }
 
@@ -117,7 +118,8 @@ impl Config {
     /// an encoder. No pool is smaller than it would be without that.
     pub(crate) fn with_small_groups(mut self) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x6a09);
-        let (names, has_encoder) = (rng.random_range(2..=5), rng.random_bool(0.5));
+        let names = rng.random_range(2..=5);
+        let has_encoder = rng.random_bool(0.5);
         let pool = u64::from(self.setup.cost.blocks) * self.setup.cost.block_bytes();
         let model = |name: usize| {
             let cost = CostModel { weight_bytes: rng.random_range(1..2 * pool), ..self.setup.cost.clone() };

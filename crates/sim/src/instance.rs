@@ -137,7 +137,8 @@ impl Instance {
         cluster: &Config,
         Start { slot, life, seed, disk, name, grant, device: shared, seat_of, earlier }: Start,
     ) -> Self {
-        let ((node, _), model) = (cluster.place_of(slot), cluster.model_of(slot));
+        let (node, _) = cluster.place_of(slot);
+        let model = cluster.model_of(slot);
         let resident = name.and_then(|name| cluster.resident(slot, name));
         let setup = resident.map_or_else(|| cluster.setup_of(slot), |(model, room)| model.setup_with(grant, room));
         let encoder =
@@ -153,8 +154,8 @@ impl Instance {
         let main = toy::pool(shape, cost.blocks);
         let host = (setup.host_blocks > 0 && has_kv).then(|| toy::pool(shape, setup.host_blocks));
         let manage = |pool: &Arc<_>, lend| RManager::new(PoolSource::Pool(Arc::clone(pool)), lend, setup.lease);
-        let (rmanager, host_rmanager) =
-            (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
+        let rmanager = manage(&main, setup.lend);
+        let host_rmanager = host.as_ref().map(|pool| manage(pool, setup.host_lend()));
         let rmanager = if has_kv { rmanager } else { RManager::new(PoolSource::Nothing, 0.0, setup.lease) };
         let mut lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
         lender.is_on_cpus = role == Role::Lender && cost.tier == Tier::Host;
@@ -210,7 +211,8 @@ impl Instance {
             timeout: transfers::TIMEOUT,
             chunk_bytes,
         };
-        let (driver, debtor) = (Driver::new(config, disk, life, cost), Debtor::new(id, life, shape, cost));
+        let driver = Driver::new(config, disk, life, cost);
+        let debtor = Debtor::new(id, life, shape, cost);
         Self {
             id,
             steps: StepLoop::new(scheduler),
@@ -289,7 +291,8 @@ impl Instance {
     /// Runs the controller's timers and, when due, the migration planner.
     pub fn tick(&mut self, now: Duration) {
         let stats = self.steps.iteration.scheduler.stats();
-        let (running, waiting) = (stats.running as u32, (stats.waiting - stats.deferred) as u32);
+        let running = stats.running as u32;
+        let waiting = (stats.waiting - stats.deferred) as u32;
         let (running, waiting) =
             self.encoder.as_ref().map(Encoder::load).map_or((running, waiting), |it| (it.running, it.waiting));
         let cost = &self.worker.setup.cost;

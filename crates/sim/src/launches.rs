@@ -38,7 +38,8 @@ impl Launches {
     /// steps are like this one.
     pub fn delay(&self, cost: &CostModel, now: Duration, query: &Query) -> Duration {
         let gap = (cost.rows_ns(query.rows) + query.exchanges.as_nanos() as f64) / f64::from(cost.layers);
-        let (mut at, mut waited) = (now.saturating_sub(self.start).as_nanos() as f64, 0.0);
+        let mut at = now.saturating_sub(self.start).as_nanos() as f64;
+        let mut waited = 0.0;
         for _ in 0..cost.layers {
             at %= self.ends[4];
             let end = self.ends.into_iter().find(|end| *end > at).unwrap_or(at);
@@ -78,7 +79,8 @@ mod tests {
     /// tokens, and does so at 100K tokens of context.
     fn token_ms(cost: &CostModel) -> [f64; 4] {
         let ns = |ns: f64| Duration::from_nanos(ns as u64);
-        let (attention, exchanges) = (ns(cost.attention_ns(1, 16_384)), ns(cost.exchanges_ns(true)));
+        let attention = ns(cost.attention_ns(1, 16_384));
+        let exchanges = ns(cost.exchanges_ns(true));
         let query = Query { rows: 1, is_decode: true, attention, exchanges };
         let idle = ns(cost.fixed_ns) + attention + exchanges;
         let busy = |rows, keys| {

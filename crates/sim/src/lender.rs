@@ -73,7 +73,8 @@ pub struct Lender {
 
 impl Lender {
     pub fn new(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
-        let (lanes, conns) = (Creditor::new(lent_pool), BTreeSet::new());
+        let lanes = Creditor::new(lent_pool);
+        let conns = BTreeSet::new();
         Self {
             slot,
             cost: cost.clone(),
@@ -96,7 +97,8 @@ impl Lender {
 
     /// Notes how the possible debtors differ from this instance.
     pub fn meet_others(&mut self, cluster: &Config, is_in_group: bool) {
-        let (model, slots) = (cluster.model_of(self.slot), || 0..cluster.slots());
+        let model = cluster.model_of(self.slot);
+        let slots = || 0..cluster.slots();
         self.mismatched = slots().filter(|other| !cluster.stages_of(*other).is_multiple_of(self.cost.stages)).collect();
         // The simulated devices are all alike, so another model's attention takes as long here as on one of its own.
         let device = |model| if model == 0 { cluster.hardware().0 } else { &cluster.setup_for(model).cost };
@@ -201,7 +203,10 @@ impl Lender {
             Ok(query) => {
                 query.link.query = Some((header, slot));
                 let cost = query.link.cost.as_ref().unwrap_or(&self.cost);
-                let (mut attention_ns, mut keys, mut pairs, mut blocks) = (0.0, 0, 0, 0);
+                let mut attention_ns = 0.0;
+                let mut keys = 0;
+                let mut pairs = 0;
+                let mut blocks = 0;
                 let mut split_ns = 0.0_f64;
                 for (position, rows, runs) in entries(query.plan) {
                     let tokens = cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
@@ -213,7 +218,8 @@ impl Lender {
                 let same_host = self.cost.host(self.slot) == self.cost.host(query.link.debtor);
                 let ns = |ns: f64| Duration::from_nanos(ns as u64);
                 let exchanges = ns(cost.exchanges_ns(same_host));
-                let (rows, attention) = (header.rows as usize, ns(attention_ns));
+                let rows = header.rows as usize;
+                let attention = ns(attention_ns);
                 let query = Query { rows, is_decode: pairs == keys, attention, exchanges };
                 let on_gpu = Work { query, cpu: Duration::ZERO, streamed: 0 };
                 let on_host =
@@ -260,7 +266,8 @@ impl Lender {
             Ok(partials) => {
                 let cost = lane.link.cost.as_ref().unwrap_or(&self.cost);
                 let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * cost.query_bytes;
-                let (notify, header) = (SlotNotify::Partial(slot).encode(), header.encode());
+                let notify = SlotNotify::Partial(slot).encode();
+                let header = header.encode();
                 self.send(conn, bytes, Packet::Slot { notify, header, partials });
                 self.served += 1;
             }

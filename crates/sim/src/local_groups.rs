@@ -55,7 +55,8 @@ impl Rows<'_> {
 
     /// Checks the token of each full index block, and its sum where the rows continue from there.
     fn index(&self, memory: &mut Memory, input: &GroupInput, span: usize) -> bool {
-        let (seq, tokens) = (input.seqs[self.index], (span * memory.block_tokens()) as u32);
+        let seq = input.seqs[self.index];
+        let tokens = (span * memory.block_tokens()) as u32;
         let key = |position: u32| distkv_workload::mix((self.token)(position as usize).into(), position.into());
         let mut total = self.before;
         for slot in &input.slots[seq.row as usize..][..seq.rows as usize] {
@@ -75,7 +76,8 @@ impl Rows<'_> {
         let mut is_right = true;
         for (group, input) in groups.iter().enumerate() {
             is_right &= self.has_window(memory, group, input, window);
-            let (seq, mut total) = (input.seqs[self.index], self.before);
+            let seq = input.seqs[self.index];
+            let mut total = self.before;
             for slot in &input.slots[seq.row as usize..][..seq.rows as usize] {
                 total = self.advance(total, slot.position);
                 memory.write(slot.block, slot.offset, &[total ^ mask(group)]);

@@ -60,8 +60,10 @@ impl Scenario {
     /// The highest rate of requests per second that meets the interactive objectives, or 0. A low rate may miss them too,
     /// because more of its requests wait for loads.
     pub fn capacity(&self) -> Result<(f64, Report), Violation> {
-        let (ceiling, objectives) = (Ceiling::of(&self.at_rate(1.0)).requests_s(), Objectives::INTERACTIVE);
-        let (mut bracket, mut best) = (Bracket::below(ceiling, PRECISION), Report::default());
+        let ceiling = Ceiling::of(&self.at_rate(1.0)).requests_s();
+        let objectives = Objectives::INTERACTIVE;
+        let mut bracket = Bracket::below(ceiling, PRECISION);
+        let mut best = Report::default();
         while let Some(rate) = bracket.next_speed() {
             let report = self.at_rate(rate).run_within(Some(objectives));
             report.violation.clone().map_or(Ok(()), Err)?;
@@ -121,7 +123,8 @@ fn requests(&Scenario { models, skew, seed, seconds, .. }: &Scenario, rate: f64)
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut rankings = vec![Vec::from_iter(0..models)];
     for epoch in 1..(seconds / SHIFT).ceil() as usize {
-        let (mut ranking, leader) = (rankings[epoch - 1].clone(), rng.random_range(0..LEADERS.min(models)));
+        let mut ranking = rankings[epoch - 1].clone();
+        let leader = rng.random_range(0..LEADERS.min(models));
         let mut others = Vec::from_iter((0..models).filter(|rank| *rank != leader));
         others.shuffle(&mut rng);
         ranking.swap(leader, others.first().copied().unwrap_or(leader));
@@ -129,7 +132,8 @@ fn requests(&Scenario { models, skew, seed, seconds, .. }: &Scenario, rate: f64)
     }
     let weights = Vec::from_iter((1..=models).map(|rank| (rank as f64).powf(-skew)));
     let pause = |rng: &mut ChaCha8Rng, mean: f64| -(1.0 - rng.random::<f64>()).ln() * mean;
-    let (mut requests, mut start) = (Vec::new(), pause(&mut rng, TURNS / rate));
+    let mut requests = Vec::new();
+    let mut start = pause(&mut rng, TURNS / rate);
     while start < seconds {
         let epoch = ((start - rng.random::<f64>() * FADE).max(0.0) / SHIFT) as usize;
         let mut left = rng.random::<f64>() * weights.iter().sum::<f64>();
@@ -137,9 +141,11 @@ fn requests(&Scenario { models, skew, seed, seconds, .. }: &Scenario, rate: f64)
             left -= weight;
             left < 0.0
         };
-        let (model, mut at) = (rankings[epoch][weights.iter().position(is_drawn).unwrap_or(0)], start);
+        let model = rankings[epoch][weights.iter().position(is_drawn).unwrap_or(0)];
+        let mut at = start;
         while at < seconds {
-            let (prompt, output) = (length(&mut rng, PROMPT), length(&mut rng, OUTPUT));
+            let prompt = length(&mut rng, PROMPT);
+            let output = length(&mut rng, OUTPUT);
             requests.push((model, Job { at: Duration::from_secs_f64(at), prompt, output, ..Job::default() }));
             at += if rng.random_bool(1.0 / TURNS) { seconds } else { pause(&mut rng, THINKING) };
         }

@@ -46,7 +46,8 @@ impl Config {
     /// their layers, their size and their rBlocks, and have requests that outgrow them too.
     pub fn with_small_neighbors(mut self) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x07e4);
-        let (models, end) = (rng.random_range(1..=2), self.jobs.last().map_or(Duration::ZERO, |job| job.at));
+        let models = rng.random_range(1..=2);
+        let end = self.jobs.last().map_or(Duration::ZERO, |job| job.at);
         for model in 1..=models {
             let layers = rng.random_range(1..=9);
             let cost = CostModel {
@@ -66,8 +67,8 @@ impl Config {
         }
         for model in 1..=models {
             let slot = self.slots_of(model).next().expect("the model has an instance");
-            let (pool, cluster) =
-                (self.setup_for(model).capacity(0).tokens() as u32, self.capacity(slot).tokens() as u32);
+            let pool = self.setup_for(model).capacity(0).tokens() as u32;
+            let cluster = self.capacity(slot).tokens() as u32;
             let jobs = match self.truncates {
                 true => workload::bursts(rng, 8, pool, cluster),
                 false => workload::conversations(rng, 10, 10.0 / end.as_secs_f64().max(1.0), pool * 3 / 2, 1),
@@ -84,7 +85,8 @@ impl Config {
     /// Adds one to three instances of other models to a [drawn](Self::drawn) cluster. Each is idle, quiet or busy.
     pub fn with_drawn_neighbors(mut self) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x07e4);
-        let (count, span) = (rng.random_range(1..=3), self.jobs.last().map_or(0.0, |job| job.at.as_secs_f64()));
+        let count = rng.random_range(1..=3);
+        let span = self.jobs.last().map_or(0.0, |job| job.at.as_secs_f64());
         for timed in &mut self.faults {
             // The slow node is a memory-only node, and those come last.
             if let Fault::Slow { node, .. } = &mut timed.fault {
@@ -93,7 +95,8 @@ impl Config {
         }
         for model in 1..=count {
             let preset = CostModel::preset(["h100-8b", "h100-8b", "a100-13b", "h100-32b"][rng.random_range(0..4)]);
-            let (other, own) = (preset.expect("it is a preset").with_block_tokens(128), &self.setup.cost);
+            let other = preset.expect("it is a preset").with_block_tokens(128);
+            let own = &self.setup.cost;
             let cost = CostModel {
                 blocks: other.blocks.min(1600),
                 host_instances: own.host_instances,
@@ -101,8 +104,10 @@ impl Config {
                 link_bytes_s: own.link_bytes_s,
                 ..other
             };
-            let (prompt, output) = ((256, 8192), (64, 512));
-            let (rate, seconds) = ([0.0, 0.2, 2.0][rng.random_range(0..3)] * 5e6 / cost.fixed_ns, span.max(30.0));
+            let prompt = (256, 8192);
+            let output = (64, 512);
+            let rate = [0.0, 0.2, 2.0][rng.random_range(0..3)] * 5e6 / cost.fixed_ns;
+            let seconds = span.max(30.0);
             let requests = ((rate * seconds) as usize).min(300);
             let jobs = Synthetic { requests, rate, prompt, output, long_share: 0.0, long: prompt }.jobs(rng.random());
             let setup = Setup { cost, host_blocks: 0, disk_blocks: 0, ..self.setup.clone() };

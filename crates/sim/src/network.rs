@@ -154,7 +154,8 @@ impl<M> Network<M> {
             return self.posts.push((now + delay * 2, from, Arrival::ConnectFailed { ask }));
         };
         self.names += 2;
-        let (here, there) = (self.names - 1, self.names);
+        let here = self.names - 1;
+        let there = self.names;
         let end = |slot, peer| End { slot, peer, port, open: true, dead: false, last: now };
         self.ends.insert(here, end(from, there));
         self.ends.insert(there, end(to, here));
@@ -174,7 +175,9 @@ impl<M> Network<M> {
         message: M,
     ) -> Option<Duration> {
         let end = self.ends.get(&conn).filter(|end| end.open && !end.dead)?;
-        let (from, port, peer) = (end.slot, end.port, end.peer);
+        let from = end.slot;
+        let port = end.port;
+        let peer = end.peer;
         let to = self.ends.get(&peer)?.slot;
         let mut start = now;
         match port {
@@ -233,7 +236,10 @@ impl<M> Network<M> {
     /// Closes this end of a connection. The peer sees the close after all messages sent before it.
     pub fn close(&mut self, now: Duration, rng: &mut ChaCha8Rng, conn: u64) {
         let Some(end) = self.ends.get_mut(&conn) else { return };
-        let (slot, peer, port, dead) = (end.slot, end.peer, end.port, end.dead);
+        let slot = end.slot;
+        let peer = end.peer;
+        let port = end.port;
+        let dead = end.dead;
         if std::mem::replace(&mut end.open, false) && !dead {
             let to = self.ends.get(&peer).map_or(slot, |end| end.slot);
             let at = now + self.delay(rng, port, slot, to);
@@ -342,7 +348,8 @@ mod tests {
 
     fn network(loss: f64) -> (Network<u32>, ChaCha8Rng) {
         let ms = Duration::from_millis;
-        let (lane_delay, bytes_s) = ([ms(1); 2], [1e6, 4e6]);
+        let lane_delay = [ms(1); 2];
+        let bytes_s = [1e6, 4e6];
         let config =
             NetworkConfig { delay: ms(1), jitter: ms(30), host_slots: 2, lane_delay, bytes_s, loss, duplicated: loss };
         (Network::new(config), ChaCha8Rng::seed_from_u64(1))

@@ -73,7 +73,8 @@ impl Config {
     /// Adds `nodes` that keep several of `models` resident. The first of those is the model of the instances that there
     /// are already, if any, and the nodes then do not list it.
     pub fn add_resident_nodes(&mut self, nodes: usize, room: Room, models: Vec<Resident>) {
-        let (names, load) = (models.len(), models.last().map_or(Duration::ZERO, |model| model.load));
+        let names = models.len();
+        let load = models.last().map_or(Duration::ZERO, |model| model.load);
         let groups = Some(Groups { room, models, first_listed: self.instances.min(1) });
         self.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
         (self.instances, self.setup.cost) = (self.instances + nodes, on_one_host(self.setup.cost.clone()));

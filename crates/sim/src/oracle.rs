@@ -32,7 +32,8 @@ pub fn prefixes(job: &Job) -> Vec<u64> {
 impl Oracle {
     /// The output of a single fault-free instance without a cache. `prompt` is the job's tokens.
     pub fn output(&mut self, job: &Job, prompt: &[u32]) -> Vec<u32> {
-        let (prefixes, len) = (prefixes(job), job.shared_tokens as usize);
+        let prefixes = prefixes(job);
+        let len = job.shared_tokens as usize;
         let known = prefixes.partition_point(|prefix| self.totals.contains_key(prefix));
         let mut total = prefixes[..known].last().map_or(job.tenant, |prefix| self.totals[prefix]);
         for (index, &prefix) in prefixes.iter().enumerate().skip(known) {

@@ -121,8 +121,8 @@ impl Host {
             }
             _ => {}
         }
-        let (gpus, lenders) =
-            (GPUS - self.quiet_gpus(quiet, policy), if policy == Policy::Lending { quiet } else { 0 });
+        let gpus = GPUS - self.quiet_gpus(quiet, policy);
+        let lenders = if policy == Policy::Lending { quiet } else { 0 };
         let mut best = Outcome::default();
         for tensor in TENSOR_SIZES.into_iter().filter(|tensor| *tensor <= gpus) {
             // The GPUs that are left over form smaller instances.
@@ -160,7 +160,8 @@ impl Host {
 
     /// A light load with a few prompts that are longer than the pool of one GPU. All other GPUs have a quiet model.
     pub fn rare_contexts(&self, policy: Policy) -> (usize, Report) {
-        let (quiet, (rate, long_share, long)) = (GPUS - 1, RARE);
+        let quiet = GPUS - 1;
+        let (rate, long_share, long) = RARE;
         let gpus = GPUS - self.quiet_gpus(quiet, policy);
         let tensor = TENSOR_SIZES.into_iter().find(|tensor| *tensor <= gpus).unwrap_or(1);
         let synthetic = Synthetic { requests: 150, rate, prompt: PROMPT, output: self.output, long_share, long };
@@ -177,7 +178,8 @@ impl Host {
         }
         let objectives = Objectives::INTERACTIVE;
         let probe = |rate: f64| {
-            let (requests, output) = ((rate * SECONDS).ceil() as usize, self.output);
+            let requests = (rate * SECONDS).ceil() as usize;
+            let output = self.output;
             let jobs =
                 Synthetic { requests, rate, prompt: PROMPT, output, long_share: 0.0, long: PROMPT }.jobs(self.seed);
             self.config(group, jobs, requests / 4).run_within(Some(objectives))
@@ -195,8 +197,8 @@ impl Host {
             Some(_) => (instances, 0),
             None => (instances, lenders),
         };
-        let (gpus, work_ns) =
-            ((instances * tensor) as f64, cost("h100-32b").work_ns(PROMPT.1 / 2, (PROMPT.1 + self.output.1) / 2));
+        let gpus = (instances * tensor) as f64;
+        let work_ns = cost("h100-32b").work_ns(PROMPT.1 / 2, (PROMPT.1 + self.output.1) / 2);
         let alone = self
             .known
             .get(&Part { instances, tensor, ..Part::default() })
@@ -211,7 +213,8 @@ impl Host {
 
     fn config(&self, part: Part, jobs: Vec<Job>, warm_up: usize) -> Config {
         let Part { instances, tensor, lenders, resident } = part;
-        let (device, lend) = (cost("h100-32b"), if lenders > 0 { DEFAULT_LEND } else { 0.0 });
+        let device = cost("h100-32b");
+        let lend = if lenders > 0 { DEFAULT_LEND } else { 0.0 };
         let seconds = jobs.last().map_or(0.0, |job| job.at.as_secs_f64());
         let busy = setup(device.tensor_parallel(tensor as u32), tensor, lend);
         let devices = Some((device, instances * tensor));
@@ -229,7 +232,8 @@ impl Host {
 
     /// Adds `nodes` that know the `quiet` models, and the busy one too if `config` has no instance of it.
     fn add_resident(&self, mut config: Config, (nodes, quiet): (usize, usize), load: Duration) -> Config {
-        let (busy, other) = (cost("h100-32b"), cost("h100-8b"));
+        let busy = cost("h100-32b");
+        let other = cost("h100-8b");
         let bytes = other.weight_bytes + u64::from(other.blocks) * other.block_bytes();
         let resident = |cost: &CostModel| {
             let weight_bytes = bytes - u64::from(cost.blocks) * cost.block_bytes();
@@ -246,8 +250,9 @@ impl Host {
     }
 
     fn quiet_jobs(&self, model: usize, seconds: f64) -> Vec<Job> {
-        let (rng, mut jobs, mut start) =
-            (&mut ChaCha8Rng::seed_from_u64(mix(self.seed, model as u64)), Vec::new(), 0.0);
+        let rng = &mut ChaCha8Rng::seed_from_u64(mix(self.seed, model as u64));
+        let mut jobs = Vec::new();
+        let mut start = 0.0;
         loop {
             start -= (1.0 - rng.random::<f64>()).ln() * BURSTS.1;
             if start > seconds {
@@ -256,7 +261,8 @@ impl Host {
             }
             for _ in 0..rng.random_range(1..=BURSTS.0) {
                 let at = Duration::from_secs_f64(start + 2.0 * rng.random::<f64>());
-                let (prompt, output) = (length(rng, QUIET_PROMPT), length(rng, QUIET_OUTPUT));
+                let prompt = length(rng, QUIET_PROMPT);
+                let output = length(rng, QUIET_OUTPUT);
                 jobs.push(Job { at, prompt, output, ..Job::default() });
             }
         }
@@ -275,7 +281,9 @@ impl Host {
     fn can_swap(&self, models: usize, nodes: usize, load: Duration) -> bool {
         let of_model = |model| self.quiet_jobs(model + 1, HOUR - 2.0).into_iter().map(move |job| (model, job));
         [many_models::Policy::Priced, many_models::Policy::Gateway].into_iter().any(|policy| {
-            let (cost, seed, objectives) = (cost("h100-8b"), self.seed, Objectives::INTERACTIVE);
+            let cost = cost("h100-8b");
+            let seed = self.seed;
+            let objectives = Objectives::INTERACTIVE;
             let scenario = Scenario { models, nodes, skew: 0.0, load, cost, seed, policy, seconds: HOUR };
             let config = scenario.with_requests((0..models).flat_map(of_model).collect());
             objectives.are_met(&config.run_within(Some(objectives)))

@@ -69,7 +69,8 @@ impl Policy {
     /// The index of the worker for a prompt of `prompt` tokens. A worker computes `prefill_s` tokens per second. Ties go
     /// to the worker with the fewest requests, and then to the first.
     pub fn choose(self, prompt: u32, prefill_s: f64, workers: &[Worker]) -> Option<usize> {
-        let (prompt, all) = (f64::from(prompt), || workers.iter());
+        let prompt = f64::from(prompt);
+        let all = || workers.iter();
         let range = |of: fn(&Worker) -> usize| Some((all().map(of).min()? as f64, all().map(of).max()? as f64));
         let least = |cost: &dyn Fn(&Worker) -> f64| {
             let order = |a: &Worker, b: &Worker| cost(a).total_cmp(&cost(b)).then(a.requests.cmp(&b.requests));

@@ -21,7 +21,8 @@ pub fn conversations(rng: &mut ChaCha8Rng, requests: usize, rate: f64, longest: 
         (0..length(rng, range)).map(|_| rng.random_range(0..VOCAB)).collect()
     };
     let system = text(rng, (4, longest / 6));
-    let (mut jobs, mut at) = (Vec::<Job>::new(), Duration::ZERO);
+    let mut jobs = Vec::<Job>::new();
+    let mut at = Duration::ZERO;
     while jobs.len() < requests {
         let output = length(rng, (4, longest / 4));
         let earlier = jobs.iter().rev().nth(rng.random_range(0..5));

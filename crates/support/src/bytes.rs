@@ -30,7 +30,8 @@ impl std::str::FromStr for Bytes {
 impl std::fmt::Display for Bytes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         const UNITS: [&str; 4] = ["B", "KiB", "MiB", "GiB"];
-        let (mut value, mut unit) = (self.0 as f64, 0);
+        let mut value = self.0 as f64;
+        let mut unit = 0;
         while value >= 1024.0 && unit + 1 < UNITS.len() {
             value /= 1024.0;
             unit += 1;

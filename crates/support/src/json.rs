@@ -33,7 +33,9 @@ fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
     if !WORDS.iter().any(|word| json.windows(word.len()).any(|at| at == *word)) {
         return Cow::Borrowed(json);
     }
-    let (mut out, mut rest, mut in_string) = (Vec::with_capacity(json.len() + 16), json, false);
+    let mut out = Vec::with_capacity(json.len() + 16);
+    let mut rest = json;
+    let mut in_string = false;
     while let Some(&byte) = rest.first() {
         let word = WORDS.into_iter().find(|word| !in_string && rest.starts_with(word));
         let taken = match (word, byte) {

@@ -24,7 +24,8 @@ impl OwnFile {
         if !path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0) {
             return Ok(());
         }
-        let (shown, mut start) = (path.display(), Vec::new());
+        let shown = path.display();
+        let mut start = Vec::new();
         let read = File::open(path).and_then(|file| file.take(START_BYTES).read_to_end(&mut start));
         read.with_context(|| format!("cannot read {shown}"))?;
         let is_own = (self.is_start)(&String::from_utf8_lossy(&start));

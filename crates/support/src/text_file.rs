@@ -33,7 +33,8 @@ fn decode_from(first_line: usize, bytes: &[u8]) -> io::Result<String> {
     let Some(at) = text.find(|c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER)) else {
         return Ok(text.replace("\r\n", "\n"));
     };
-    let (line, encoding) = (text[..at].matches('\n').count() + first_line, encoding.name());
+    let line = text[..at].matches('\n').count() + first_line;
+    let encoding = encoding.name();
     let problem = format!("line {line} is not {encoding} text; save it as UTF-8, or as UTF-16 with a byte order mark");
     Err(io::Error::new(io::ErrorKind::InvalidData, problem))
 }

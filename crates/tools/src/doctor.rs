@@ -112,7 +112,8 @@ pub fn run(args: Args, build: &'static str) -> anyhow::Result<ExitCode> {
     report.paths = cluster.map(|cluster| cluster["paths"].as_array().cloned().unwrap_or_default());
     print(&if args.json { serde_json::to_string_pretty(&report)? + "\n" } else { render(&report) })?;
     if !report.gpu_features.is_empty() {
-        let (path, json) = (&args.cluster.report, serde_json::to_string_pretty(&report)? + "\n");
+        let path = &args.cluster.report;
+        let json = serde_json::to_string_pretty(&report)? + "\n";
         REPORT_FILE.write(path, &json).context("--report")?;
         status_line(format_args!("wrote {}; please attach it to a bug report", path.display()));
     }
@@ -207,7 +208,8 @@ fn ofi_line(config: &ofi::Config) -> TransportLine {
 fn render(report: &Report) -> String {
     let mut out = format!("distkv {}\n\nFABRIC\n", report.version);
     for line in &report.transports {
-        let (mark, next) = (if line.usable { "yes" } else { "no" }, line.next);
+        let mark = if line.usable { "yes" } else { "no" };
+        let next = line.next;
         let next = next.map_or(String::new(), |next| format!("; next: {next}"));
         let _ = writeln!(out, "  {:<10}{mark:<5}{}{next}", line.name, line.because);
     }

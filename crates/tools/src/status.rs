@@ -176,7 +176,8 @@ fn render(cluster: &Value) -> String {
         list("decisions").iter().take(DECISIONS).map(|decision| {
             let cell = |key: &str| text(&decision[key]);
             let age = decision["age_ms"].as_u64().map_or("-".into(), |ms| format!("{} s", ms / 1000));
-            let (from, to) = (name(&decision["from"]), name(&decision["to"]));
+            let from = name(&decision["from"]);
+            let to = name(&decision["to"]);
             vec![age, cell("request"), cell("blocks"), from, "->".into(), to, cell("why"), cell("because")]
         }),
     );
@@ -250,7 +251,8 @@ fn in_flight(requests: &[Value]) -> String {
 
 /// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.
 fn waits(waits: &[Value]) -> String {
-    let (mut rows, mut counts) = (Vec::new(), BTreeMap::<_, usize>::new());
+    let mut rows = Vec::new();
+    let mut counts = BTreeMap::<_, usize>::new();
     for wait in waits {
         let description = text(&wait["description"]) + if wait["stuck"] == true { " (stuck)" } else { "" };
         let count = counts.entry(description.clone()).or_default();
@@ -272,7 +274,8 @@ fn waits(waits: &[Value]) -> String {
 /// Table of what each creditor costs the queried instance; empty if it has none.
 fn creditors(creditors: &[Value], instances: &[Value]) -> String {
     let row = |creditor: &Value| {
-        let (failures, reason) = (text(&creditor["failures"]), text(&creditor["last_failure"]));
+        let failures = text(&creditor["failures"]);
+        let reason = text(&creditor["last_failure"]);
         let state = match creditor["avoided_ms"].as_u64() {
             Some(ms) => format!("avoided for {} s: {reason}", ms.div_ceil(1000)),
             None if creditor["failures"].as_u64() > Some(0) => format!("failures: {failures}; the last: {reason}"),
@@ -442,8 +445,8 @@ fn nodes(instances: &[Value]) -> String {
             Vec::from_iter(BTreeSet::from_iter(instances.iter().map(|it| of(it)))).join(", ")
         };
         let used = |it: &&Value| {
-            let (free, total) =
-                (it["blocks_free"].as_f64()?, it["blocks_total"].as_f64().filter(|total| *total > 0.0)?);
+            let free = it["blocks_free"].as_f64()?;
+            let total = it["blocks_total"].as_f64().filter(|total| *total > 0.0)?;
             Some(100.0 * (1.0 - free / total))
         };
         let fullest =

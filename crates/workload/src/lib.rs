@@ -87,7 +87,8 @@ impl Job {
 /// The first `len` tokens of a shared chunk. A trace has billions of them, so the loop is one that vectorizes.
 fn chunk(id: u64, len: u32) -> impl Iterator<Item = u32> {
     let seed = mix(id, 0);
-    let (first, step) = (seed as u32, (seed >> 32) as u32 | 1 << 31);
+    let first = seed as u32;
+    let step = (seed >> 32) as u32 | 1 << 31;
     (0..len).map(move |at| first.wrapping_add(at.wrapping_mul(step)) >> 17)
 }
 
@@ -114,7 +115,8 @@ impl Synthetic {
         let job = |_| {
             at += -(1.0 - rng.random::<f64>()).ln() / self.rate;
             let range = if rng.random_bool(self.long_share) { self.long } else { self.prompt };
-            let (prompt, output) = (length(&mut rng, range), length(&mut rng, self.output));
+            let prompt = length(&mut rng, range);
+            let output = length(&mut rng, self.output);
             Job { at: Duration::from_secs_f64(at), prompt, output, ..Job::default() }
         };
         (0..self.requests).map(job).collect()
@@ -145,7 +147,8 @@ pub fn lengthen_outputs(jobs: &mut [Job], share: f64, range: (u32, u32), seed: u
 
 /// Draws a length between `min` and `max`, log-uniformly.
 pub fn length(rng: &mut ChaCha8Rng, (min, max): (u32, u32)) -> u32 {
-    let (low, high) = (f64::from(min.max(1)).ln(), f64::from(max.max(min).max(1)).ln());
+    let low = f64::from(min.max(1)).ln();
+    let high = f64::from(max.max(min).max(1)).ln();
     let drawn = (low + (high - low) * rng.random::<f64>()).exp();
     (drawn.round() as u32).clamp(min.max(1), max.max(min).max(1))
 }

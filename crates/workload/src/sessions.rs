@@ -77,7 +77,9 @@ impl RecordedConversation {
 
 /// `step` recorded ids make one of a job.
 fn parts(entries: &[Entry], step: usize, max_tokens: u32) -> Vec<Part> {
-    let (mut parts, mut previous_s, mut delegated_s) = (Vec::new(), None, 0f64);
+    let mut parts = Vec::new();
+    let mut previous_s = None;
+    let mut delegated_s = 0f64;
     for entry in entries.iter().take_while(|entry| entry.prompt.saturating_add(entry.output) <= max_tokens) {
         if let Some(requests) = &entry.requests {
             delegated_s = delegated_s.max(entry.duration_ms.unwrap_or(0.0) / 1e3);
@@ -175,7 +177,8 @@ impl User {
                 Part::SubAgent(_) if self.jobs.is_empty() => {}
                 Part::SubAgent(turns) => {
                     self.sessions += 1;
-                    let (session, mut parent) = (self.id + self.sessions, Some(self.id));
+                    let session = self.id + self.sessions;
+                    let mut parent = Some(self.id);
                     self.awaited.push(session);
                     for turn in turns {
                         let job =
@@ -217,8 +220,9 @@ mod tests {
             let requests = [request(0.0, 0.0, first_id, 4), request(5.0, 2.0, first_id, 6)];
             json!({"t": 3.0, "type": "subagent", "duration_ms": 20_000, "requests": requests})
         };
-        let (first, second, third) =
-            (request(0.0, 0.0, 1, 30), request(30.0, 25.0, 1, 32), request(900.0, 800.0, 1, 40));
+        let first = request(0.0, 0.0, 1, 30);
+        let second = request(30.0, 25.0, 1, 32);
+        let third = request(900.0, 800.0, 1, 40);
         let text = json!({"block_size": 256, "requests": [first, agent(100), agent(200), second, third]});
         RecordedConversation::parse(&text.to_string(), max_tokens).unwrap()
     }

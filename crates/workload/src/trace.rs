@@ -63,10 +63,12 @@ pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, Proble
 
 /// Reads a trace with BurstGPT's columns, and returns the requests of each model.
 pub fn read_by_model(text: &str) -> Result<BTreeMap<String, Vec<Job>>, Problem> {
-    let (table, mut numbers) = (Table::open(Format::BurstGpt, text)?, BTreeMap::new());
+    let table = Table::open(Format::BurstGpt, text)?;
+    let mut numbers = BTreeMap::new();
     let column = table.model_column.ok_or("the column \"Model\" is missing")?;
     let numbered = |row: &StringRecord, job| {
-        let (name, next) = (row.get(column).filter(|name| !name.is_empty()).ok_or("it names no model")?, numbers.len());
+        let name = row.get(column).filter(|name| !name.is_empty()).ok_or("it names no model")?;
+        let next = numbers.len();
         Ok(Job { model: *numbers.entry(name.to_owned()).or_insert(next), ..job })
     };
     let jobs = first_completed(table.jobs(numbered), usize::MAX)?;
@@ -126,7 +128,8 @@ impl<'a> Table<'a> {
                 found[0] = if is_in_ms { find("Timestamp (ms)").or(found[0]) } else { found[0] };
                 match found {
                     [Ok(time), Ok(prompt), Ok(output)] => {
-                        let (columns, model_column) = ([time, prompt, output], find("Model").ok());
+                        let columns = [time, prompt, output];
+                        let model_column = find("Model").ok();
                         let per_second = if is_in_ms { 1000 } else { 1 };
                         return Ok(Self { format, rows, delimiter, columns, model_column, per_second });
                     }
@@ -242,7 +245,8 @@ fn time_of_day(text: &str) -> Option<Duration> {
     let (year, day) = date.split_once(['-', '/'])?;
     let day: u64 = day.rsplit(['-', '/']).next()?.parse().ok().filter(|_| year.len() == 4)?;
     let mut parts = time.trim_end_matches('Z').split('+').next()?.split(':');
-    let (hours, minutes) = (parts.next()?.parse::<u64>().ok()?, parts.next()?.parse::<u64>().ok()?);
+    let hours = parts.next()?.parse::<u64>().ok()?;
+    let minutes = parts.next()?.parse::<u64>().ok()?;
     let seconds: f64 = parts.next()?.parse().ok()?;
     Duration::try_from_secs_f64(seconds)
         .ok()?
@@ -270,7 +274,8 @@ fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, Problem> {
         return Err("a delay is longer than a day".into());
     }
     let tokens = |Whole(n)| u32::try_from(n).map_err(|_| format!("{n} is not a number of tokens"));
-    let (prompt, output) = (tokens(line.input_length)?, tokens(line.output_length)?);
+    let prompt = tokens(line.input_length)?;
+    let output = tokens(line.output_length)?;
     let shared_tokens = line.hash_tokens.map_or(Ok(512), tokens)?;
     if shared_tokens == 0 {
         return Err("hash_tokens must be at least 1".into());
@@ -322,7 +327,8 @@ mod tests {
         let mooncake = r#"{"timestamp": 0, "input_length": 1030, "output_length": 5, "hash_ids": [0, 1, 2]}
             {"timestamp": 27, "input_length": 1100, "output_length": 7, "hash_ids": [0, 1, 9]}"#;
         let jobs = read(Format::Mooncake, mooncake, 10).unwrap();
-        let (a, b) = (jobs[0].tokens(1), jobs[1].tokens(2));
+        let a = jobs[0].tokens(1);
+        let b = jobs[1].tokens(2);
         assert_eq!(a.len(), 1030);
         assert!(a[..1024] == b[..1024] && a[1024..1030] != b[1024..1030], "equal hash ids must give equal tokens");
         assert_eq!(read(Format::Mooncake, mooncake, 1).unwrap().len(), 1);

@@ -126,7 +126,8 @@ impl Lib {
                 }
             };
         }
-        let (get_version, mut code): (unsafe extern "C" fn(*mut c_int) -> c_int, _) = (function!("ncclGetVersion"), 0);
+        let get_version: unsafe extern "C" fn(*mut c_int) -> c_int = function!("ncclGetVersion");
+        let mut code = 0;
         // SAFETY: `code` is valid for writing, which is the only way for the call to fail.
         unsafe { get_version(&mut code) };
         let version = Version::decode(code);
@@ -322,9 +323,12 @@ impl Communicator {
         elements: Elements,
         stream: *mut c_void,
     ) -> Result<(), GpuError> {
-        let (Self { lib, comm, rank, size, .. }, Elements { address, count, data_type }) = (self, elements);
-        let (at, part) = (address as *mut c_void, count / *size as usize);
-        let (own, data_type) = (at.wrapping_byte_add(*rank as usize * part * data_type.size()), data_type as c_int);
+        let Self { lib, comm, rank, size, .. } = self;
+        let Elements { address, count, data_type } = elements;
+        let at = address as *mut c_void;
+        let part = count / *size as usize;
+        let own = at.wrapping_byte_add(*rank as usize * part * data_type.size());
+        let data_type = data_type as c_int;
         // SAFETY: the caller guarantees the memory and the stream; the communicator is live.
         let (what, result) = unsafe {
             match operation {
@@ -367,12 +371,14 @@ impl Communicator {
         parts: impl Iterator<Item = Part>,
         sends: bool,
     ) -> Result<(), GpuError> {
-        let (lib, other) = (self.lib, 1 - self.rank);
+        let lib = self.lib;
+        let other = 1 - self.rank;
         // SAFETY: `ncclGroupStart` has no preconditions.
         lib.check("starting a group of copies", unsafe { (lib.group_start)() })?;
         let mut enqueued = Ok(());
         for (address, len) in parts {
-            let (at, len) = (address as *mut c_void, len as usize);
+            let at = address as *mut c_void;
+            let len = len as usize;
             // SAFETY: the caller guarantees the memory; the communicator and the stream are live.
             let result = unsafe {
                 match sends {

@@ -452,7 +452,8 @@ impl Transfers {
             if let Err(error) = begun {
                 self.failed.push((peer, Error::Lost(error.to_string())));
             }
-            let (count, memory) = (copies.len(), copies.into_iter().map(|(memory, ..)| memory).collect());
+            let count = copies.len();
+            let memory = copies.into_iter().map(|(memory, ..)| memory).collect();
             self.receiving = Some(Flight { peer, count, enqueued: false, memory });
             return;
         }
@@ -581,11 +582,13 @@ impl Peer {
         {
             return Err(protocol("malformed or unexpected announcement of GPU copies"));
         }
-        let (mut copies, mut notified) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut notified = Vec::new();
         for announcement in bytes.as_chunks::<ANNOUNCEMENT_BYTES>().0 {
             let mut fields = WireFields(announcement);
             let mut take = || -> std::result::Result<_, Violation> {
-                let (region, token) = (fields.u32()?, Token(fields.take()?));
+                let region = fields.u32()?;
+                let token = Token(fields.take()?);
                 Ok((region, token, fields.u64()?, fields.u64()?, fields.u8()? != 0, fields.u32()?))
             };
             let (region, token, offset, len, notifies, notify) = take()?;
@@ -611,8 +614,11 @@ impl Peer {
                 Post::Copy(_) => return Ok(true),
                 Post::Message(message) => tcp.send(peer, message),
                 Post::Write { local, local_offset, len, remote, remote_offset, notify } => {
-                    let (local, local_offset, len) = (*local, *local_offset, *len);
-                    let (remote_offset, notify) = (*remote_offset, *notify);
+                    let local = *local;
+                    let local_offset = *local_offset;
+                    let len = *len;
+                    let remote_offset = *remote_offset;
+                    let notify = *notify;
                     tcp.write(peer, Write { local, local_offset, len, remote, remote_offset, notify })
                 }
             };
@@ -648,7 +654,10 @@ impl Peer {
         };
         let spare = warmup.then(spare);
         let posted = self.outbox.iter().map_while(|post| if let Post::Copy(copy) = post { Some(copy) } else { None });
-        let (mut announcement, mut parts, mut memory, mut bytes) = (token.0.to_vec(), Vec::new(), Vec::new(), 0);
+        let mut announcement = token.0.to_vec();
+        let mut parts = Vec::new();
+        let mut memory = Vec::new();
+        let mut bytes = 0;
         for copy in spare.iter().chain(posted.take(if warmup { 0 } else { MAX_GROUP.0 })) {
             bytes += copy.len;
             if !parts.is_empty() && bytes > MAX_GROUP.1 {

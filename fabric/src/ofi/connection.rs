@@ -107,7 +107,8 @@ impl Connection {
 
     /// Describes the local endpoint for the handshake.
     fn local_endpoint(&self, peer: PeerId, slots: &Slots) -> Result<EndpointInfo> {
-        let (info, address) = (slots.endpoint.info(), slots.endpoint.address()?);
+        let info = slots.endpoint.info();
+        let address = slots.endpoint.address()?;
         Ok(EndpointInfo {
             protocol: info.protocol(),
             provider: info.provider(),
@@ -312,7 +313,8 @@ impl Connection {
         let slots = endpoints.for_peer(&end.address).map_err(|e| e.to_string())?;
         let local = slots.endpoint.info();
         if local.protocol() != end.protocol {
-            let (local, remote) = (local.provider(), &end.provider);
+            let local = local.provider();
+            let remote = &end.provider;
             return Err(Unusable(format!("libfabric provider mismatch: one side uses {local}, the other {remote}")));
         }
         slingshot::check(&slots.endpoint.vnis, &end.vnis)?;

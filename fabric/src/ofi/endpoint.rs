@@ -167,7 +167,8 @@ unsafe impl Send for Endpoint {}
 
 impl Endpoint {
     pub fn open(lib: &'static Lib, interface: &Interface) -> Result<Self> {
-        let (info, vnis) = (interface.info.clone(), interface.vnis.clone());
+        let info = interface.info.clone();
+        let vnis = interface.vnis.clone();
         let raw = info.raw();
         // SAFETY: `fi_getinfo` filled in all attribute structs.
         let (attr, domain_attr, sizes) = unsafe {
@@ -222,7 +223,8 @@ impl Endpoint {
 
     /// The endpoint's address, for peers to send to.
     pub fn address(&self) -> Result<Vec<u8>> {
-        let (mut address, mut len) = (vec![0u8; MAX_ADDRESS], MAX_ADDRESS);
+        let mut address = vec![0u8; MAX_ADDRESS];
+        let mut len = MAX_ADDRESS;
         // SAFETY: `fi_getname` writes at most `len` bytes and stores the actual length in `len`.
         let got = unsafe { ((*(*self.ep.raw()).cm).getname)(self.ep.fid(), address.as_mut_ptr().cast(), &mut len) };
         check(self.lib, "getting the endpoint's address", got)?;
@@ -258,7 +260,8 @@ impl Endpoint {
         if let Some(known) = self.known_peer(address) {
             return Ok(known);
         }
-        let (mut peer, known) = (FI_ADDR_UNSPEC, self.info.address_len());
+        let mut peer = FI_ADDR_UNSPEC;
+        let known = self.info.address_len();
         if address.len() < known {
             return Err(Error::Protocol("endpoint address is too short".into()));
         }
@@ -292,7 +295,9 @@ impl Endpoint {
     }
 
     fn register(&self, memory: &Memory) -> Result<Object<fid_mr>> {
-        let (base, len, key) = (memory.as_ptr().cast(), memory.len(), self.slabs.len() as u64);
+        let base = memory.as_ptr().cast();
+        let len = memory.len();
+        let key = self.slabs.len() as u64;
         // SAFETY: the memory outlives its registration, which `Slab` drops first.
         let registered = Object::<fid_mr>::open(self.lib, "registering memory", |to| unsafe {
             let register = (*(*self.domain.raw()).mr).reg;

@@ -11,7 +11,8 @@ fn transport() -> OfiTransport {
 
 /// Returns two connected transports and the first one's id for the connection.
 fn pair() -> (OfiTransport, OfiTransport, PeerId) {
-    let (mut a, mut b) = (transport(), transport());
+    let mut a = transport();
+    let mut b = transport();
     let to_b = a.connect(&b.address(), b"a").unwrap();
     let mut connected = false;
     while !connected {

@@ -106,7 +106,8 @@ impl EndpointInfo {
             return Err(Violation("unsupported version of the ofi protocol"));
         }
         let speaks = [fields.u32()?, fields.u32()?];
-        let (name, token) = (fields.u64()?, Token(fields.take()?));
+        let name = fields.u64()?;
+        let token = Token(fields.take()?);
         let provider =
             String::from_utf8(fields.text()?.to_vec()).map_err(|_| Violation("provider name is not UTF-8"))?;
         let address = fields.text()?.to_vec();
@@ -187,9 +188,10 @@ impl Header {
 
     /// Splits a message into its header and its frames.
     pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), Violation> {
-        let (mut fields, rest) =
-            (WireFields(bytes.get(..HEADER).ok_or(Violation("truncated message header"))?), &bytes[HEADER..]);
-        let (name, token) = (fields.u64()?, Token(fields.take()?));
+        let mut fields = WireFields(bytes.get(..HEADER).ok_or(Violation("truncated message header"))?);
+        let rest = &bytes[HEADER..];
+        let name = fields.u64()?;
+        let token = Token(fields.take()?);
         let number = Some(fields.u64()?).filter(|number| *number != CREDITS_ONLY);
         Ok((Self { name, token, number, returned: fields.u16()? }, rest))
     }

@@ -72,7 +72,8 @@ impl Side {
 
 /// Runs the bootstrap to completion and returns the bytes sent in each direction.
 fn run_bootstrap(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
-    let (mut forward, mut back) = (Vec::new(), Vec::new());
+    let mut forward = Vec::new();
+    let mut back = Vec::new();
     while !(a.bootstrap.is_complete() && b.bootstrap.is_complete()) {
         let sent = a.take_output();
         assert_eq!(b.feed(&sent, cut), Ok(sent.len()));
@@ -87,7 +88,8 @@ fn run_bootstrap(a: &mut Side, b: &mut Side, cut: usize) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the keys of both sides of a completed bootstrap.
 fn session() -> ((Sealer, Opener), (Sealer, Opener)) {
-    let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::accept(&secret(), b"b"));
+    let mut a = Side::connect(&secret(), b"a");
+    let mut b = Side::accept(&secret(), b"b");
     run_bootstrap(&mut a, &mut b, usize::MAX >> 1);
     (a.bootstrap.finish().unwrap(), b.bootstrap.finish().unwrap())
 }
@@ -157,7 +159,8 @@ proptest! {
 fn hello_up_to_the_size_limit_arrives() {
     for len in [MAX_PLAIN - 12, MAX_PLAIN - 11, MAX_SEND] {
         let hello: Vec<u8> = (0..len).map(|i| (i / 255) as u8).collect();
-        let (mut a, mut b) = (Side::connect(&secret(), &hello), Side::accept(&secret(), b""));
+        let mut a = Side::connect(&secret(), &hello);
+        let mut b = Side::accept(&secret(), b"");
         run_bootstrap(&mut a, &mut b, 5000);
         assert_eq!(b.greetings, [greeting(1, &hello)]);
     }
@@ -166,13 +169,16 @@ fn hello_up_to_the_size_limit_arrives() {
 
 #[test]
 fn any_flipped_bit_is_rejected() {
-    let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
+    let mut a = Side::connect(&secret(), b"hello");
+    let mut b = Side::accept(&secret(), b"answer");
     let (forward, back) = run_bootstrap(&mut a, &mut b, usize::MAX >> 1);
-    let (initiator_bytes, replied) = (forward.len(), back.len());
+    let initiator_bytes = forward.len();
+    let replied = back.len();
     // Flip a bit in each byte of the initiator's handshake message and records; the next loop covers the responder.
     for at in 0..initiator_bytes {
         let bit = 1 << (at % 8);
-        let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
+        let mut a = Side::connect(&secret(), b"hello");
+        let mut b = Side::accept(&secret(), b"answer");
         let mut first = a.take_output();
         if at < MESSAGE {
             first[at] ^= bit;
@@ -191,7 +197,8 @@ fn any_flipped_bit_is_rejected() {
         assert!(!b.bootstrap.is_complete());
     }
     for at in 0..replied {
-        let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
+        let mut a = Side::connect(&secret(), b"hello");
+        let mut b = Side::accept(&secret(), b"answer");
         b.feed(&a.take_output(), 9).unwrap();
         let mut second = b.take_output();
         if at < MESSAGE {
@@ -212,7 +219,8 @@ fn any_flipped_bit_is_rejected() {
 
 #[test]
 fn replayed_handshake_gets_one_reply_and_is_rejected() {
-    let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
+    let mut a = Side::connect(&secret(), b"hello");
+    let mut b = Side::accept(&secret(), b"answer");
     let (recorded, _) = run_bootstrap(&mut a, &mut b, 99);
     let mut again = Side::accept(&secret(), b"answer");
     assert_eq!(again.feed(&recorded[..MESSAGE], 99), Ok(MESSAGE));
@@ -223,7 +231,8 @@ fn replayed_handshake_gets_one_reply_and_is_rejected() {
     let mut echoed = Side::connect(&secret(), b"hello");
     let sent = echoed.take_output();
     assert_eq!(echoed.feed(&sent, 99), Err(Refused::Key));
-    let (mut a, mut b) = (Side::connect(&secret(), b"hello"), Side::accept(&secret(), b"answer"));
+    let mut a = Side::connect(&secret(), b"hello");
+    let mut b = Side::accept(&secret(), b"answer");
     b.feed(&a.take_output(), 99).unwrap();
     let other = b.take_output();
     let mut fooled = Side::connect(&secret(), b"hello");
@@ -233,26 +242,32 @@ fn replayed_handshake_gets_one_reply_and_is_rejected() {
 
 #[test]
 fn wrong_key_is_rejected_without_a_reply() {
-    let (mut a, mut b) = (Side::connect(&Secret::new([8; 32]), b"hello"), Side::accept(&secret(), b"answer"));
+    let mut a = Side::connect(&Secret::new([8; 32]), b"hello");
+    let mut b = Side::accept(&secret(), b"answer");
     assert_eq!(b.feed(&a.take_output(), 99), Err(Refused::Key));
     assert_eq!((b.take_output().len(), b.greetings.len()), (0, 0));
 }
 
 #[test]
 fn simultaneous_connections_have_independent_keys() {
-    let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::accept(&secret(), b"b"));
-    let (mut c, mut d) = (Side::connect(&secret(), b"b"), Side::accept(&secret(), b"a"));
-    let (from_a, from_c) = (a.take_output(), c.take_output());
+    let mut a = Side::connect(&secret(), b"a");
+    let mut b = Side::accept(&secret(), b"b");
+    let mut c = Side::connect(&secret(), b"b");
+    let mut d = Side::accept(&secret(), b"a");
+    let from_a = a.take_output();
+    let from_c = c.take_output();
     d.feed(&from_c, 99).unwrap();
     b.feed(&from_a, 99).unwrap();
     run_bootstrap(&mut a, &mut b, 99);
     run_bootstrap(&mut c, &mut d, 99);
-    let (mut ab, mut cd) = (a.bootstrap.finish().unwrap(), d.bootstrap.finish().unwrap());
+    let mut ab = a.bootstrap.finish().unwrap();
+    let mut cd = d.bootstrap.finish().unwrap();
     let mut record = Vec::new();
     ab.0.seal(Kind::Data, &[b"mine"], &mut record).unwrap();
     assert_eq!(decrypt(&mut cd.1, &record), Err(Refused::Tampered));
     // Two initiators on one stream cannot complete a handshake.
-    let (mut a, mut b) = (Side::connect(&secret(), b"a"), Side::connect(&secret(), b"b"));
+    let mut a = Side::connect(&secret(), b"a");
+    let mut b = Side::connect(&secret(), b"b");
     assert_eq!(a.feed(&b.take_output(), 99), Err(Refused::Key));
 }
 
@@ -304,7 +319,8 @@ fn dropped_duplicated_or_reordered_record_ends_the_session() {
 
 #[test]
 fn rekeying_stays_in_sync_and_nonce_exhaustion_fails() {
-    let (mut sealer, mut opener) = (Sealer::with_rekey([3; 32], 4).unwrap(), Opener::with_rekey([3; 32], 4).unwrap());
+    let mut sealer = Sealer::with_rekey([3; 32], 4).unwrap();
+    let mut opener = Opener::with_rekey([3; 32], 4).unwrap();
     let mut never = Opener::new([3; 32]).unwrap();
     for i in 0..40u8 {
         let mut record = Vec::new();
@@ -324,7 +340,8 @@ fn rekeying_stays_in_sync_and_nonce_exhaustion_fails() {
 
 #[test]
 fn record_length_limits_are_enforced() {
-    let (mut sealer, mut opener) = (Sealer::new([3; 32]).unwrap(), Opener::new([3; 32]).unwrap());
+    let mut sealer = Sealer::new([3; 32]).unwrap();
+    let mut opener = Opener::new([3; 32]).unwrap();
     let mut out = Vec::new();
     assert!(sealer.seal(Kind::Data, &[&vec![0; MAX_PLAIN + 1]], &mut out).is_err());
     assert!(sealer.seal(Kind::Data, &[], &mut out).is_err());

@@ -128,7 +128,8 @@ fn part(flags: u8, len: u8, at: u32, ring_len: u32) -> Result<Part, Violation> {
         0 => Err(Violation("inline payload is longer than a ring entry")),
         IN_RING if len != 0 => Err(Violation("ring entry has both an inline and a byte ring payload")),
         IN_RING => {
-            let (at, len) = (at as usize, ring_len as usize);
+            let at = at as usize;
+            let len = ring_len as usize;
             if len > MAX_PART || at > super::ring::BYTES - len {
                 return Err(Violation("payload is outside the byte ring"));
             }

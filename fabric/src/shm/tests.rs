@@ -46,7 +46,8 @@ impl Host {
 
     /// Checks that the transport still serves a well-behaved peer.
     fn assert_healthy(&mut self) {
-        let (messages, closed) = (self.messages, self.closed.len());
+        let messages = self.messages;
+        let closed = self.closed.len();
         let mut peer = ShmTransport::bind(ShmConfig::default()).unwrap();
         let host = peer.connect(&self.transport.address(), b"me").unwrap();
         peer.send(host, b"hi").unwrap();
@@ -182,7 +183,8 @@ proptest! {
 /// The region's file descriptor cannot be sent any more, which must not hide the end of the connection.
 #[test]
 fn a_peer_that_dies_while_it_waits_for_a_region_is_closed() {
-    let (mut host, mut peer) = (Host::new(ShmConfig::default()), Host::new(ShmConfig::default()));
+    let mut host = Host::new(ShmConfig::default());
+    let mut peer = Host::new(ShmConfig::default());
     let region = host.transport.register(&Memory::new(4096).unwrap(), Access::RemoteWrite).unwrap();
     let key = host.transport.remote_key(region).unwrap();
     let connection = peer.transport.connect(&host.transport.address(), b"me").unwrap();

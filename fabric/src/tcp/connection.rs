@@ -130,7 +130,9 @@ impl Connection {
     /// Posts a write. The caller has checked the remote key and the target range.
     pub fn write(&mut self, peer: PeerId, regions: &Regions, write: &Write<'_>, to: &WriteFrame) -> Result<()> {
         let memory = regions.source(write.local, write.local_offset, write.len)?;
-        let (header, offset, len) = (frame::write_header(to), write.local_offset as usize, write.len as usize);
+        let header = frame::write_header(to);
+        let offset = write.local_offset as usize;
+        let len = write.len as usize;
         if self.direct() {
             let sent = self.outbox.send_write(self.socket.as_fd(), header, memory, offset, len);
             self.record_send_result(sent);

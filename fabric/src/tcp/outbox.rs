@@ -87,7 +87,8 @@ impl Outbox {
     pub fn send_message(&mut self, socket: BorrowedFd<'_>, payload: &[u8]) -> io::Result<()> {
         let header = message_header(payload.len());
         if let Some(sealing) = &mut self.sealing {
-            let (total, mut sealed) = (MESSAGE_HEADER + payload.len(), 0);
+            let total = MESSAGE_HEADER + payload.len();
+            let mut sealed = 0;
             while sealed < total {
                 sealing.begin(total - sealed);
                 if sealed == 0 {
@@ -213,7 +214,8 @@ impl Outbox {
     /// Makes one `sendmsg` call from the front of the queue. Returns (bytes offered, bytes sent).
     fn offer(&self, socket: BorrowedFd<'_>) -> io::Result<(usize, usize)> {
         let mut parts = [Part::Bytes(&[]); MAX_PARTS];
-        let (mut count, mut offered) = (0, 0);
+        let mut count = 0;
+        let mut offered = 0;
         for queued in self.queue.iter() {
             if count + 2 > MAX_PARTS || offered >= SLICE {
                 break;

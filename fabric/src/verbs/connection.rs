@@ -72,7 +72,9 @@ impl connections::Connection for Connection {
 
 impl Connection {
     pub fn new(link: Link<Control>, state: State, handshake: Handshake) -> Self {
-        let (handshake, receiver, hello) = (Some(Box::new(handshake)), Receiver::default(), Vec::new());
+        let handshake = Some(Box::new(handshake));
+        let receiver = Receiver::default();
+        let hello = Vec::new();
         Self { link, state, rail: 0, receiver, sender: None, handshake, pair: None, hello, acknowledged: false }
     }
 

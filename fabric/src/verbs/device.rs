@@ -294,7 +294,8 @@ fn query_device(lib: &'static Lib, sysfs: &Path, name: &str, transport: Transpor
     let count = context.attributes()?.phys_port_cnt;
     let ports = (1..=count).map(|number| context.port(number, sysfs)).collect::<Result<_>>()?;
     let dmabuf = Pd::new(&context)?.dmabuf();
-    let (location, peermem) = (Location::of_nic(sysfs, name), peermem_loaded(sysfs));
+    let location = Location::of_nic(sysfs, name);
+    let peermem = peermem_loaded(sysfs);
     Ok(Device { name: name.to_string(), transport, location, ports, dmabuf, peermem })
 }
 

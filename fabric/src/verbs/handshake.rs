@@ -233,7 +233,8 @@ impl Handshake {
     }
 
     fn start_connecting(&mut self, sender: Sender, remote: Endpoint, shared: &mut Shared<'_>) -> Result<()> {
-        let (rail, local) = (&mut shared.ports.rails[self.rail], self.local);
+        let rail = &mut shared.ports.rails[self.rail];
+        let local = self.local;
         let Some((local, _)) = local.filter(|(_, changes)| rail.is_usable() && rail.changes == *changes) else {
             rail.release(sender);
             return Err(Error::Lost(format!("{}: the port changed during the handshake", rail.name)));
@@ -280,7 +281,8 @@ impl Handshake {
 
     /// Frees the queue pair of a handshake that has not ended.
     pub fn release(mut self, rails: &mut [Rail], history: &mut History) {
-        let (stage, now) = (self.take_stage(), Instant::now());
+        let stage = self.take_stage();
+        let now = Instant::now();
         if let Some(Search { target, trial: Some((pair, began)), .. }) = self.search.take()
             && now > began + SLOW_TRIAL
             && !matches!(stage, Stage::Opening(_))
@@ -301,7 +303,8 @@ impl Search {
 
     /// Begins the next trial, and returns its local port. Fails with the reasons if no pair is left.
     fn next(&mut self, history: &History) -> Result<String> {
-        let ([local, remote], now) = (&self.ports, Instant::now());
+        let [local, remote] = &self.ports;
+        let now = Instant::now();
         let candidates = pairing::candidates(local, remote, &history.failures(&self.target, now));
         let is_untried = |pair: &Pair| self.failed.iter().all(|(failed, _)| failed != pair);
         if let Some(pair) = candidates.pairs.into_iter().find(is_untried).filter(|_| self.failed.len() < MAX_TRIALS) {

@@ -56,7 +56,8 @@ impl Channel {
 
     /// Reads and acknowledges all pending events.
     pub fn drain(&self) {
-        let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
+        let mut cq = ptr::null_mut();
+        let mut context = ptr::null_mut();
         // SAFETY: the channel is open and non-blocking. An event's completion queue is alive, because destroying a
         // queue removes its pending events.
         unsafe {
@@ -170,7 +171,8 @@ impl Srq {
         for receives in receives.chunks(CHAIN) {
             let mut sges = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
             let mut requests = [const { MaybeUninit::<ibv_recv_wr>::uninit() }; CHAIN];
-            let (sge, first) = (sges.as_mut_ptr().cast::<ibv_sge>(), requests.as_mut_ptr().cast::<ibv_recv_wr>());
+            let sge = sges.as_mut_ptr().cast::<ibv_sge>();
+            let first = requests.as_mut_ptr().cast::<ibv_recv_wr>();
             for (i, receive) in receives.iter().enumerate() {
                 // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
                 // until the post returns.
@@ -313,7 +315,8 @@ impl Qp {
             let raw = unsafe { (pd.context().lib().ibv_create_qp)(pd.raw(), &mut init) };
             if !raw.is_null() {
                 let cqs = [Arc::clone(send_cq), Arc::clone(recv_cq)];
-                let (inline, depth) = (init.cap.max_inline_data, init.cap.max_send_wr.min(depth));
+                let inline = init.cap.max_inline_data;
+                let depth = init.cap.max_send_wr.min(depth);
                 return Ok(Self { raw, pd: Arc::clone(pd), _srq: Arc::clone(srq), _cqs: cqs, inline, depth });
             }
         }
@@ -426,7 +429,8 @@ impl Qp {
         }
         let mut sges = [const { MaybeUninit::<ibv_sge>::uninit() }; CHAIN];
         let mut chain = [const { MaybeUninit::<ibv_send_wr>::uninit() }; CHAIN];
-        let (sge, first) = (sges.as_mut_ptr().cast::<ibv_sge>(), chain.as_mut_ptr().cast::<ibv_send_wr>());
+        let sge = sges.as_mut_ptr().cast::<ibv_sge>();
+        let first = chain.as_mut_ptr().cast::<ibv_send_wr>();
         for (i, request) in requests.iter().take(CHAIN).enumerate() {
             // SAFETY: `i` is below CHAIN, the length of both arrays, which are accessed only through these pointers
             // until the post returns.

@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn isolated_rails_pair_up_and_routed_ones_keep_their_best_ports() {
-        let ([a, b], none) = (hosts(16), Failures::new());
+        let [a, b] = hosts(16);
+        let none = Failures::new();
         assert_eq!(order(&a, &b, &none), ["00", "11"]);
         assert_eq!(order(&b, &a, &none), ["11", "00"]);
         let [routed_a, routed_b] = hosts(8);
@@ -159,8 +160,11 @@ mod tests {
 
     #[test]
     fn a_failed_pair_comes_last_until_it_is_forgotten() {
-        let ([a, b], peer, now) = (hosts(8), Address("verbs://b".into()), Instant::now());
-        let (mut history, pair) = (History::default(), Pair { local: "0".into(), remote: "1".into() });
+        let [a, b] = hosts(8);
+        let peer = Address("verbs://b".into());
+        let now = Instant::now();
+        let mut history = History::default();
+        let pair = Pair { local: "0".into(), remote: "1".into() };
         history.record(&peer, pair.clone(), now, AFTER_LOSS);
         assert_eq!(order(&a, &b, &history.failures(&peer, now)), ["00", "11", "10", "01"]);
         assert!(history.failures(&peer, now + AFTER_LOSS).is_empty());

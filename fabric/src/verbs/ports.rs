@@ -169,7 +169,8 @@ impl Ports {
 }
 
 fn describe(port: &device::Rail, routes: &Routes) -> OfferedPort {
-    let (gid, is_routed) = (port.gid.raw.raw, port.gid.kind == GidKind::RoceV2 && !port.gid.is_link_local());
+    let gid = port.gid.raw.raw;
+    let is_routed = port.gid.kind == GidKind::RoceV2 && !port.gid.is_link_local();
     let subnets = if is_routed { routes.subnets(port.gid.interface, gid) } else { Vec::new() };
     OfferedPort { name: port.name(), ethernet: port.link == LinkLayer::Ethernet, gid, subnets }
 }

@@ -92,7 +92,8 @@ impl Rail {
         let max_message = context.max_message(port.port)?;
         let pd = Pd::new(&context)?;
         let channel = Arc::new(Channel::new(&context)?);
-        let (max_srq_wr, max_cqe) = (limits.max_srq_wr.max(0) as usize, limits.max_cqe.max(1) as usize);
+        let max_srq_wr = limits.max_srq_wr.max(0) as usize;
+        let max_cqe = limits.max_cqe.max(1) as usize;
         // The completion queue must have an entry for every posted receive.
         let max_connections = (max_srq_wr.min(max_cqe - 1) / PER_CONNECTION).max(1);
         let connections = config.ports.max_connections.clamp(1, max_connections);

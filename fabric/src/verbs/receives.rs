@@ -79,7 +79,8 @@ impl Receives {
 
     /// Copies `len` received bytes to the start of `into`. Returns `None` if `id` or `len` is out of range.
     pub fn read<'a>(&self, id: u64, len: u32, into: &'a mut [u8; BUFFER]) -> Option<&'a [u8]> {
-        let (slab, at) = (id as usize / PER_CONNECTION, id as usize % PER_CONNECTION);
+        let slab = id as usize / PER_CONNECTION;
+        let at = id as usize % PER_CONNECTION;
         let bytes = into.get_mut(..len as usize)?;
         self.slabs.get(slab)?.memory.read(at * BUFFER, bytes).ok()?;
         Some(bytes)
@@ -88,7 +89,8 @@ impl Receives {
     /// Frees a buffer, to be reposted by the next [`post`](Self::post).
     #[inline]
     pub fn recycle(&mut self, id: u64) {
-        let (slab, at) = (id as usize / PER_CONNECTION, id as usize % PER_CONNECTION);
+        let slab = id as usize / PER_CONNECTION;
+        let at = id as usize % PER_CONNECTION;
         if let Some(slab) = self.slabs.get(slab) {
             let address = slab.mr.address() + (at * BUFFER) as u64;
             self.idle.push(Receive { id, address, len: BUFFER as u32, lkey: slab.mr.lkey() });

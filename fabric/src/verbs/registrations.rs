@@ -60,7 +60,8 @@ impl Registrations {
     /// Starts registering the existing regions on a background thread, which fires `waker` when it is done.
     pub fn catch_up(&mut self, regions: impl Iterator<Item = (RegionId, Bytes, MrAccess)>, waker: Waker) -> Result<()> {
         self.pending = regions.map(|(region, bytes, access)| (region, (bytes, access))).collect();
-        let (pd, pending) = (Arc::clone(&self.pd), self.pending.clone());
+        let pd = Arc::clone(&self.pd);
+        let pending = self.pending.clone();
         let register_all = move || {
             let each = |(region, (bytes, access))| Ok((region, register(&pd, &bytes, access)?));
             pending.into_iter().map(each).collect()

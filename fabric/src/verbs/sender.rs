@@ -191,7 +191,9 @@ impl Sender {
 
     /// Polls the send completion queue and releases the resources of completed work requests.
     pub fn reap(&mut self) -> Result<std::result::Result<(), Failed>> {
-        let (in_flight, used, bound) = (&mut self.writes_in_flight, &mut self.ring_used, &mut self.bound);
+        let in_flight = &mut self.writes_in_flight;
+        let used = &mut self.ring_used;
+        let bound = &mut self.bound;
         self.queue.reap(|holds| {
             *in_flight -= usize::from(holds.write);
             *used -= usize::from(holds.slot);
@@ -233,7 +235,8 @@ impl Sender {
         let Ok(key) = <&[u8; key::LEN]>::try_from(&write.remote.0[..]) else { return Ok(false) };
         let Some(remote) = self.remote_regions.iter().find(|o| o.key == *key) else { return Ok(false) };
         let Some(Destination::Region { address, rkey, size }) = remote.target else { return Ok(false) };
-        let (len, credits) = (write.len, u32::from(write.notify.is_some()));
+        let len = write.len;
+        let credits = u32::from(write.notify.is_some());
         let fits = write.remote_offset.checked_add(len).is_some_and(|end| end <= size) && len <= self.max_write;
         let has_effect = len > 0 || credits > 0;
         if !fits || !has_effect || !self.outbox.is_empty() || self.credits < credits || self.free_requests() == 0 {
@@ -246,7 +249,8 @@ impl Sender {
         };
         self.credits -= credits;
         self.posts += u64::from(credits);
-        let (offset, len32) = (write.local_offset, len as u32);
+        let offset = write.local_offset;
+        let len32 = len as u32;
         let inline = self.can_inline(mr, len);
         self.writes_in_flight += usize::from(!inline);
         let work = Work::Write { address: address + write.remote_offset, rkey, immediate };
@@ -407,7 +411,8 @@ impl Sender {
             }
             let mut batch = Batch::new();
             let limit = self.free_requests().min(CHAIN);
-            let (mut is_last, mut starved) = (false, limit == 0);
+            let mut is_last = false;
+            let mut starved = limit == 0;
             while batch.len() < limit && !is_last {
                 let len = (write.len - at).min(self.max_write);
                 is_last = at + len == write.len;
@@ -455,7 +460,8 @@ impl Sender {
             }
             _ => None,
         };
-        let (offset, len32) = (write.offset + at, len as u32);
+        let offset = write.offset + at;
+        let len32 = len as u32;
         let inline = self.can_inline(mr, len);
         let source = match len {
             0 => LocalData::Nothing,
@@ -510,7 +516,8 @@ impl Sender {
             }
             let Some(staging) = &mut self.staging else { return Ok(Progress::At(at)) };
             let Some(address) = staging.take() else { return Ok(Progress::At(at)) };
-            let (rkey, slot) = (staging.rkey, staging.slot);
+            let rkey = staging.rkey;
+            let slot = staging.slot;
             let len = (write.len - at).min(u64::from(slot)) as u32;
             let is_last = at + u64::from(len) == write.len;
             let notify = if is_last { write.notify.map(|n| n.0) } else { None };

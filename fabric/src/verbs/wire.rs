@@ -180,12 +180,16 @@ impl OfferedPort {
     }
 
     fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
-        let (name, ethernet, gid, count) = (read_text(fields)?, fields.u8()?, fields.take()?, fields.u8()?);
+        let name = read_text(fields)?;
+        let ethernet = fields.u8()?;
+        let gid = fields.take()?;
+        let count = fields.u8()?;
         if ethernet > 1 || usize::from(count) > MAX_SUBNETS {
             return Err(Violation("the description of a port is malformed"));
         }
         let subnet = |_| {
-            let (first, bits) = (fields.take::<16>()?, fields.u8()?);
+            let first = fields.take::<16>()?;
+            let bits = fields.u8()?;
             let subnet = Subnet::new(first.into(), bits).filter(|subnet| subnet.parts().0 == first);
             subnet.ok_or(Violation("a port's subnet is malformed"))
         };
@@ -229,11 +233,13 @@ impl Target {
 
     fn read(fields: &mut WireFields<'_>) -> Result<Self, Violation> {
         let kind = fields.u8()?;
-        let (address, rkey) = (fields.u64()?, fields.u32()?);
+        let address = fields.u64()?;
+        let rkey = fields.u32()?;
         let target = match kind {
             0 => Self::Region { address, rkey, size: fields.u64()? },
             1 => {
-                let (slot, slots) = (fields.u32()?, fields.u32()?);
+                let slot = fields.u32()?;
+                let slots = fields.u32()?;
                 let slots = u16::try_from(slots).map_err(|_| Violation("staging buffer has too many slots"))?;
                 Self::Staging { address, rkey, slot, slots }
             }
@@ -470,8 +476,11 @@ impl StagedWrite {
     /// The decoded region, offset and length are untrusted; the caller must validate them.
     pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         let mut fields = WireFields(bytes);
-        let (region, len, offset) = (fields.u32()?, fields.u32()?, fields.u64()?);
-        let (notifies, notify) = (fields.u32()?, fields.u32()?);
+        let region = fields.u32()?;
+        let len = fields.u32()?;
+        let offset = fields.u64()?;
+        let notifies = fields.u32()?;
+        let notify = fields.u32()?;
         if !fields.rest().is_empty() || notifies > 1 || (notifies == 0 && notify != 0) {
             return Err(Violation("staged write descriptor is malformed"));
         }

@@ -127,14 +127,16 @@ fn brief(seen: &Seen) -> String {
 
 /// Returns two connected nodes `a` and `b`, then `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn pair(make: Make) -> (Node, Node, PeerId, PeerId) {
-    let (mut a, mut b) = (Node::new(make), Node::new(make));
+    let mut a = Node::new(make);
+    let mut b = Node::new(make);
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     (a, b, to_b, to_a)
 }
 
 /// Connects `a` to `b`. Returns `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn join<T: Transport + ?Sized>(a: &mut Node<T>, b: &mut Node<T>, hello: &[u8]) -> (PeerId, PeerId) {
-    let (events_before, before) = (a.seen.len(), b.accepted().len());
+    let events_before = a.seen.len();
+    let before = b.accepted().len();
     let to_b = a.transport.connect(&b.transport.address(), hello).unwrap();
     drive([a, b], |[a, b]| b.accepted().len() > before && a.seen[events_before..].contains(&Seen::Connected(to_b)));
     let to_a = *b.accepted().last().unwrap();

@@ -186,7 +186,8 @@ impl End {
             libc::fcntl((*channel).fd, libc::F_SETFL, flags | libc::O_NONBLOCK);
             libc::fcntl((*context).async_fd, libc::F_SETFL, flags | libc::O_NONBLOCK);
             let cq = || (lib().ibv_create_cq)(context, params.cq, ptr::null_mut(), channel, 0);
-            let (send_cq, recv_cq) = (cq(), cq());
+            let send_cq = cq();
+            let recv_cq = cq();
             let attr = ibv_srq_attr { max_wr: params.receives, max_sge: 1, srq_limit: 0 };
             let mut init = ibv_srq_init_attr { srq_context: ptr::null_mut(), attr };
             let srq = if params.shared { (lib().ibv_create_srq)(pd, &mut init) } else { ptr::null_mut() };
@@ -209,7 +210,9 @@ impl End {
             max_recv_sge: 1,
             max_inline_data: 64,
         };
-        let (send_cq, recv_cq, srq) = (self.send_cq, self.recv_cq, self.srq);
+        let send_cq = self.send_cq;
+        let recv_cq = self.recv_cq;
+        let srq = self.srq;
         let qp_context = ptr::null_mut();
         let mut init = ibv_qp_init_attr { qp_context, send_cq, recv_cq, srq, cap, qp_type: IBV_QPT_RC, sq_sig_all: 0 };
         // SAFETY: the PD, the CQs and the SRQ live as long as `self`.
@@ -225,7 +228,8 @@ impl End {
     }
 
     pub fn state(&self) -> u32 {
-        let (mut attr, mut init) = (ibv_qp_attr::default(), MaybeUninit::uninit());
+        let mut attr = ibv_qp_attr::default();
+        let mut init = MaybeUninit::uninit();
         // SAFETY: the queue pair is alive, and both outputs are writable.
         unsafe { assert_eq!((lib().ibv_query_qp)(self.qp, &mut attr, IBV_QP_STATE, init.as_mut_ptr()), 0) };
         attr.qp_state
@@ -341,7 +345,8 @@ impl End {
             },
         };
         let mut requests: Vec<ibv_send_wr> = wrs.iter().enumerate().map(request).collect();
-        let (first, len) = (requests.as_mut_ptr(), requests.len());
+        let first = requests.as_mut_ptr();
+        let len = requests.len();
         for i in 1..len {
             // SAFETY: both indices are within the vector.
             unsafe { (*first.add(i - 1)).next = first.add(i) };
@@ -416,7 +421,8 @@ impl End {
     /// Reads and acknowledges the pending completion events without blocking.
     pub fn events(&self) -> Vec<*mut ibv_cq> {
         let mut taken = Vec::new();
-        let (mut cq, mut context) = (ptr::null_mut(), ptr::null_mut());
+        let mut cq = ptr::null_mut();
+        let mut context = ptr::null_mut();
         // SAFETY: the completion channel lives as long as `self`.
         while unsafe { (lib().ibv_get_cq_event)(self.channel, &mut cq, &mut context) } == 0 {
             // SAFETY: a CQ stays alive while it has unacknowledged events.
@@ -481,7 +487,8 @@ impl Drop for End {
 
 /// Returns two connected ends.
 pub fn pair(a: Params, b: Params) -> (End, End) {
-    let (a, b) = (End::new(a), End::new(b));
+    let a = End::new(a);
+    let b = End::new(b);
     a.connect(a.qp, &b.params, b.number());
     b.connect(b.qp, &a.params, a.number());
     (a, b)

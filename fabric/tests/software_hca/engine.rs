@@ -51,7 +51,8 @@ impl Segments {
 /// All ranges are mapped, and `into` is writable.
 unsafe fn copy(from: &Segments, into: &Segments) {
     let mut targets = into.segments[..into.len].iter().copied();
-    let (mut to, mut capacity) = (0, 0);
+    let mut to = 0;
+    let mut capacity = 0;
     for (mut at, mut left) in from.segments[..from.len].iter().copied() {
         while left > 0 {
             while capacity == 0 {
@@ -59,7 +60,8 @@ unsafe fn copy(from: &Segments, into: &Segments) {
                 (to, capacity) = next;
             }
             let len = left.min(capacity);
-            let (source, target) = (ptr::with_exposed_provenance::<u8>(at), ptr::with_exposed_provenance_mut(to));
+            let source = ptr::with_exposed_provenance::<u8>(at);
+            let target = ptr::with_exposed_provenance_mut(to);
             // SAFETY: the caller guarantees that both ranges are mapped. Like DMA by a real device, the copy is not
             // synchronized with concurrent readers and writers.
             unsafe { ptr::copy::<u8>(source, target, len) };

@@ -66,7 +66,8 @@ unsafe extern "C" fn ibv_reg_mr_iova2(
     let inserted = hca.keys.insert(|handle| {
         let key = handle << 8 | 0x5a;
         let mr = ibv_mr { context, pd, addr: address, length, handle, lkey: key, rkey: key };
-        let (raw, host) = (Box::into_raw(Box::new(mr)), address.expose_provenance());
+        let raw = Box::into_raw(Box::new(mr));
+        let host = address.expose_provenance();
         Key::Region(Region { raw, pd: domain, key, host, iova, len: length as u64, access, windows: 0 })
     });
     let raw = match inserted.and_then(|number| hca.keys.get(number)) {
@@ -252,7 +253,10 @@ impl Hca {
             return None;
         }
         window.key = bind.rkey;
-        let (region, address, len, access) = (bind.region, bind.address, bind.len, bind.access);
+        let region = bind.region;
+        let address = bind.address;
+        let len = bind.len;
+        let access = bind.access;
         window.bound = Some(Bound { qp, region, address, len, access });
         if let Some(Key::Region(region)) = self.keys.get_mut(region) {
             region.windows += 1;

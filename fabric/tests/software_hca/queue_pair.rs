@@ -101,7 +101,9 @@ unsafe extern "C" fn ibv_destroy_qp(qp: *mut ibv_qp) -> c_int {
     // Stop sending and receiving before waiting for event acknowledgments.
     this.state = IBV_QPS_RESET;
     this.requests.clear();
-    let (send_cq, recv_cq, srq) = (this.send_cq, this.recv_cq, this.srq);
+    let send_cq = this.send_cq;
+    let recv_cq = this.recv_cq;
+    let srq = this.srq;
     if !Settings::get().keep_completions {
         hca.purge(send_cq, number);
         hca.purge(recv_cq, number);
@@ -229,7 +231,8 @@ unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask
             (this.posted, this.retired, this.receives_used) = (0, 0, 0);
             (this.stall, this.established) = (None, false);
             this.attr = ibv_qp_attr::default();
-            let (send_cq, recv_cq) = (this.send_cq, this.recv_cq);
+            let send_cq = this.send_cq;
+            let recv_cq = this.recv_cq;
             hca.purge(send_cq, number);
             hca.purge(recv_cq, number);
             hca.set_state(number, IBV_QPS_RESET);
@@ -317,7 +320,10 @@ unsafe fn copy_request(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_i
             }
             // SAFETY: the caller keeps the window and the region alive during the post.
             let (window, region) = unsafe { ((*bind.mw).handle, (*info.mr).handle) };
-            let (rkey, address, len, access) = (bind.rkey, info.addr, info.length, info.mw_access_flags);
+            let rkey = bind.rkey;
+            let address = info.addr;
+            let len = info.length;
+            let access = info.mw_access_flags;
             request.bind = Bind { window, rkey, region, address, len, access };
         }
         _ => return Err(libc::EINVAL),

@@ -13,7 +13,8 @@ use distkv_fabric::{Access, Address, Error, Event, MAX_SEND, Notify, QUEUE_LIMIT
 use crate::common::node::{Make, Node, Seen, bytes, drive, join, pair, pattern, rounds, write};
 
 pub fn hello_is_delivered(make: Make) {
-    let (mut a, mut b) = (Node::new(make), Node::new(make));
+    let mut a = Node::new(make);
+    let mut b = Node::new(make);
     let hello = pattern(MAX_SEND, 1);
     let to_b = a.transport.connect(&b.transport.address(), &hello).unwrap();
     drive([&mut a, &mut b], |[a, b]| !a.seen.is_empty() && !b.seen.is_empty());
@@ -37,15 +38,18 @@ pub fn unreachable_address_is_reported_as_closed(make: Make) {
 /// A peer with the right key stops before or after its reply to the first handshake message.
 pub fn early_close_is_not_blamed_on_the_key(make: Make) {
     for (replies, expected) in [(false, "without replying to the handshake"), (true, "during the handshake")] {
-        let (mut a, listener) = (Node::new(make), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (name, address) = (a.transport.name(), listener.local_addr().unwrap());
+        let mut a = Node::new(make);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let name = a.transport.name();
+        let address = listener.local_addr().unwrap();
         let purpose = match name {
             "verbs" => Purpose::Verbs,
             "ofi" => Purpose::Ofi,
             _ => Purpose::Tcp,
         };
         let peer = std::thread::spawn(move || {
-            let (mut socket, mut first) = (listener.accept().unwrap().0, [0; 60]);
+            let mut socket = listener.accept().unwrap().0;
+            let mut first = [0; 60];
             socket.read_exact(&mut first).unwrap();
             let mut session = Session::accept(&Secret::new([1; 32]), purpose);
             session.feed(&first).unwrap();
@@ -63,7 +67,8 @@ pub fn early_close_is_not_blamed_on_the_key(make: Make) {
 }
 
 pub fn posts_before_connected_are_queued(make: Make) {
-    let (mut a, mut b) = (Node::new(make), Node::new(make));
+    let mut a = Node::new(make);
+    let mut b = Node::new(make);
     let (dest, _, key) = b.target(4096);
     let (source, local) = a.region(4096, Access::LocalOnly);
     source.write(0, b"early").unwrap();
@@ -250,7 +255,8 @@ pub fn a_forged_key_closes_the_connection(make: Make) {
 }
 
 pub fn the_key_of_another_transport_closes_the_connection(make: Make) {
-    let (mut b, mut other) = (Node::new(make), Node::new(make));
+    let mut b = Node::new(make);
+    let mut other = Node::new(make);
     let (dest, _, _) = b.target(4096);
     let (_, _, key) = other.target(4096);
     assert_write_rejected(make, b, &key, 0);
@@ -295,7 +301,8 @@ impl WriteGuard for CountingGuard {
 }
 
 pub fn write_guard_is_enforced(make: Make) {
-    let (mut a, mut b) = (Node::new(make), Node::new(make));
+    let mut a = Node::new(make);
+    let mut b = Node::new(make);
     let (to_b, _) = join(&mut a, &mut b, b"friend");
     let guard = Arc::new(CountingGuard { calls: AtomicUsize::new(0) });
     let (dest, region) = b.region(4096, Access::Guarded(guard.clone()));
@@ -331,7 +338,8 @@ pub fn key_grants_access_to_shared_memory_and_files(make: Make) {
     }
     let offered = b.transport.offer(offered_end.into()).unwrap();
     let file_key = b.transport.remote_key(offered).unwrap();
-    let (mut memory, mut file) = (None, None);
+    let mut memory = None;
+    let mut file = None;
     drive([&mut a, &mut b], |[a, _]| {
         memory = memory.take().or_else(|| a.transport.map(to_b, &key).unwrap());
         file = file.take().or_else(|| a.transport.take(to_b, &file_key).unwrap());
@@ -492,7 +500,8 @@ pub fn writes_to_a_stalled_peer_are_queued(make: Make) {
 pub fn both_sides_may_flood_at_once(make: Make) {
     let (mut a, mut b, to_b, to_a) = pair(make);
     let payload = pattern(50_000, 2);
-    let (mut from_a, mut from_b) = (0, 0);
+    let mut from_a = 0;
+    let mut from_b = 0;
     let total = rounds(1000);
     drive([&mut a, &mut b], |[a, b]| {
         while from_a < total && a.transport.send(to_b, &payload).is_ok() {
@@ -510,7 +519,8 @@ pub fn both_sides_may_flood_at_once(make: Make) {
 pub fn many_connections_wake_a_sleeping_hub(make: Make) {
     const PEERS: usize = 12;
     let total = rounds(2000);
-    let (mut hub, mut spokes) = (Node::new(make), Node::new(make));
+    let mut hub = Node::new(make);
+    let mut spokes = Node::new(make);
     let to_hub: Vec<_> = (0..PEERS).map(|_| join(&mut spokes, &mut hub, b"rim").0).collect();
     hub.seen.clear();
     let serving = std::thread::spawn(move || {

@@ -207,14 +207,16 @@ fn silent_listener_is_reported_as_unreachable() {
 fn simultaneous_connects_create_two_connections() {
     let _devices = devices();
     for _ in 0..20 {
-        let (mut a, mut b) = (node(config()), node(config()));
+        let mut a = node(config());
+        let mut b = node(config());
         let to_b = a.transport.connect(&b.transport.address(), b"a").unwrap();
         let to_a = b.transport.connect(&a.transport.address(), b"b").unwrap();
         drive([&mut a, &mut b], |[a, b]| {
             let joined = |node: &Verbs, peer| node.accepted().len() == 1 && node.seen.contains(&Seen::Connected(peer));
             joined(a, to_b) && joined(b, to_a)
         });
-        let (from_b, from_a) = (a.accepted()[0], b.accepted()[0]);
+        let from_b = a.accepted()[0];
+        let from_a = b.accepted()[0];
         check_traffic(&mut a, &mut b, to_b, from_a);
         check_traffic(&mut a, &mut b, from_b, to_a);
         a.transport.disconnect(to_b);

@@ -56,7 +56,8 @@ fn credits_return_in_time_under_a_flood() {
         let (_, before) = requests();
         let notify = |i: u32| if i.is_multiple_of(3) { u32::MAX - i } else { MAX_IMMEDIATE_NOTIFY + 1 - i };
         let reverse = |posts: u32| if both { posts } else { 0 };
-        let (mut by_a, mut by_b) = (0, 0);
+        let mut by_a = 0;
+        let mut by_b = 0;
         drive([&mut a, &mut b], |[a, b]| {
             let a_posts = (&mut by_a, &mut **a, to_b, local_a, &key_of_b, POSTS);
             let b_posts = (&mut by_b, &mut **b, to_a, local_b, &key_of_a, reverse(POSTS));

@@ -65,7 +65,8 @@ pub fn node(config: Config) -> Verbs {
 
 /// Returns two connected nodes `a` and `b`, then `a`'s peer ID for `b` and `b`'s peer ID for `a`.
 pub fn pair(config: &Config) -> (Verbs, Verbs, PeerId, PeerId) {
-    let (mut a, mut b) = (node(config.clone()), node(config.clone()));
+    let mut a = node(config.clone());
+    let mut b = node(config.clone());
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     (a, b, to_b, to_a)
 }
@@ -81,7 +82,8 @@ fn check_one_way(from: &mut Verbs, to: &mut Verbs, peer: PeerId) {
     let (dest, remote, key) = to.target(LEN);
     let (source, local) = from.region(LEN, Access::LocalOnly);
     source.write(0, &pattern(LEN, 3)).unwrap();
-    let (messages, notified) = (to.messages_len(), to.notified().len());
+    let messages = to.messages_len();
+    let notified = to.notified().len();
     from.transport.send(peer, b"a word").unwrap();
     from.transport.write(peer, write(local, LEN as u64, &key, Some(77))).unwrap();
     drive([from, to], |[_, to]| to.notified().len() > notified);

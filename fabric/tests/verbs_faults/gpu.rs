@@ -42,11 +42,12 @@ unsafe impl GpuRange for FakeGpuMemory {
 
 #[test]
 fn gpu_memory_is_supported_only_if_the_best_port_is_close_enough() {
-    let (_devices, sysfs) = (devices(), tempfile::tempdir().unwrap());
+    let _devices = devices();
+    let sysfs = tempfile::tempdir().unwrap();
     let places = [("soft0", "pci0000:15/0000:15:01.0/0000:16:00.0", "0"), ("soft1", "pci0000:97/0000:97:01.0", "1")];
     for (name, pci, numa_node) in places {
-        let (device, class) =
-            (sysfs.path().join("devices").join(pci), sysfs.path().join("class/infiniband").join(name));
+        let device = sysfs.path().join("devices").join(pci);
+        let class = sysfs.path().join("class/infiniband").join(name);
         [&device, &class].iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
         std::fs::write(device.join("numa_node"), numa_node).unwrap();
         std::os::unix::fs::symlink(device, class.join("device")).unwrap();
@@ -89,7 +90,8 @@ fn device_without_dmabuf_support_falls_back() {
 
     let pd = Pd::new(&Context::open(lib, name).unwrap()).unwrap();
     let memory = Memory::new(LEN).unwrap();
-    let (address, weak) = (memory.as_ptr().addr() as u64, Arc::downgrade(&memory));
+    let address = memory.as_ptr().addr() as u64;
+    let weak = Arc::downgrade(&memory);
     let gpu: Arc<dyn GpuRange> = Arc::new(FakeGpuMemory(memory));
     let register = |dmabuf: &DmabufSupport, peermem| {
         register_gpu_or_bounce(&pd, name, (dmabuf, peermem), &gpu, MrAccess::RemoteWrite, BOUNCE)

@@ -52,7 +52,8 @@ fn stream(a: &mut Verbs, b: &mut Verbs, mut done: impl FnMut(&Verbs, &Verbs) -> 
     let to_b = a.transport.connect(&b.transport.address(), b"writer").unwrap();
     let (_dest, remote, key) = b.target(LEN);
     let (_source, local) = a.region(LEN, Access::LocalOnly);
-    let (mut next, before) = (0, b.notified().len());
+    let mut next = 0;
+    let before = b.notified().len();
     drive([a, b], |[a, b]| {
         while a.transport.pending(to_b) < 8
             && a.transport.write(to_b, write(local, LEN as u64, &key, Some(next))).is_ok()
@@ -70,7 +71,8 @@ fn stream(a: &mut Verbs, b: &mut Verbs, mut done: impl FnMut(&Verbs, &Verbs) -> 
 #[ignore = "needs the VM of scripts/softroce"]
 fn cut_link_closes_the_connection_and_reconnect_succeeds() {
     let link = LinkFaults;
-    let (mut a, mut b) = (node_at(0), node_at(1));
+    let mut a = node_at(0);
+    let mut b = node_at(1);
     let mut cut = None;
     stream(&mut a, &mut b, |a, b| {
         if cut.is_none() && b.notified().len() >= 20 {
@@ -98,7 +100,8 @@ fn cut_link_closes_the_connection_and_reconnect_succeeds() {
 fn lost_packets_are_retransmitted() {
     const ROUNDS: usize = 300;
     let link = LinkFaults;
-    let (mut a, mut b) = (node_at(0), node_at(1));
+    let mut a = node_at(0);
+    let mut b = node_at(1);
     let (to_b, _) = join(&mut a, &mut b, b"a");
     let (dest, _, key) = b.target(LEN);
     let (source, local) = a.region(LEN, Access::LocalOnly);
@@ -139,7 +142,8 @@ fn new_connections_use_a_changed_address() {
         ip addr del $1/32 dev $NET_A
     }"#;
     let link = LinkFaults;
-    let (mut a, mut b) = (node_at(0), node_at(1));
+    let mut a = node_at(0);
+    let mut b = node_at(1);
     check_reconnect(&mut a, &mut b);
     for change in ["$ADDR_A 10.9.0.3", "10.9.0.3 $ADDR_A"] {
         link.run(&format!("{READDRESS}; readdress {change}"));
@@ -232,7 +236,8 @@ fn child_process_peer() {
 #[test]
 #[ignore = "needs the VM of scripts/softroce"]
 fn queue_pair_error_closes_only_its_connection() {
-    let (mut a, mut b) = (node_at(0), node_at(1));
+    let mut a = node_at(0);
+    let mut b = node_at(1);
     let (first, first_at_b) = join(&mut a, &mut b, b"first");
     let (second, second_at_b) = join(&mut a, &mut b, b"second");
     check_traffic(&mut a, &mut b, first, first_at_b);
@@ -249,7 +254,8 @@ fn queue_pair_error_closes_only_its_connection() {
 #[test]
 #[ignore = "needs the VM of scripts/softroce"]
 fn a_stale_key_writes_nothing() {
-    let (mut a, mut b) = (node_at(0), node_at(1));
+    let mut a = node_at(0);
+    let mut b = node_at(1);
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     let (dest, remote, key) = b.target(LEN);
     let (source, local) = a.region(LEN, Access::LocalOnly);

@@ -43,14 +43,16 @@ fn initial_data() -> Vec<u8> {
 
 impl Fixture {
     fn new() -> Self {
-        let (mut host, mut friend) = (node(config()), node(config()));
+        let mut host = node(config());
+        let mut friend = node(config());
         let (to_host, to_friend) = join(&mut friend, &mut host, b"friend");
         let mut make = |access: Access| {
             let (memory, region) = host.region(LEN, access);
             memory.write(0, &initial_data()).unwrap();
             (memory, host.transport.remote_key(region).unwrap())
         };
-        let (open, guarded) = (make(Access::RemoteWrite), make(Access::Guarded(Arc::new(PrefixGuard))));
+        let open = make(Access::RemoteWrite);
+        let guarded = make(Access::Guarded(Arc::new(PrefixGuard)));
         let raw = RawPeer::join(&mut host, b"hand");
         Self { host, friend, to_host, to_friend, open, guarded, raw }
     }
@@ -76,7 +78,8 @@ impl Fixture {
 
     /// Checks that only the scripted peer is disconnected, with the protocol error `cause`, and that it is counted.
     fn assert_disconnected(mut self, cause: &str) {
-        let (peer, errors) = (self.raw.peer, self.host.transport.stats().protocol_errors);
+        let peer = self.raw.peer;
+        let errors = self.host.transport.stats().protocol_errors;
         drive([&mut self.host, &mut self.friend], |[host, _]| !host.closed().is_empty());
         for _ in 0..200 {
             self.host.poll();
@@ -124,7 +127,8 @@ fn check_violations(cases: &[(&str, Action)]) {
 fn well_behaved_raw_peer_is_served() {
     let _devices = devices();
     let mut fixture = Fixture::new();
-    let (buffer, window) = (fixture.open_guarded(), fixture.open_unguarded());
+    let buffer = fixture.open_guarded();
+    let window = fixture.open_unguarded();
     fixture.raw.send(fragment(0), b"whole");
     fixture.raw.send(fragment(3), b"in ");
     fixture.raw.send(fragment(0), b"two");

@@ -70,7 +70,8 @@ fn an_address_that_changed_while_the_port_was_down_is_found() {
 fn address_change_during_the_handshake_aborts_it() {
     let _devices = devices();
     let (mut a, mut b, ..) = pair(&config());
-    let (offered, objects) = (a.transport.connect(&b.transport.address(), b"offered").unwrap(), live_objects());
+    let offered = a.transport.connect(&b.transport.address(), b"offered").unwrap();
+    let objects = live_objects();
     // The GID changes after the offer's queue pair has been created, and before the peer replies to it.
     while live_objects() == objects {
         b.poll();
@@ -107,7 +108,8 @@ fn pkey_is_found_at_any_table_index() {
     let _devices = devices();
     pkey(0, 2, 0x8001);
     // Full (0x8001) and limited (0x0001) membership select the same partition.
-    let (mut a, mut b) = (node(in_partition(0x8001)), node(in_partition(0x0001)));
+    let mut a = node(in_partition(0x8001));
+    let mut b = node(in_partition(0x0001));
     check_reconnect(&mut a, &mut b);
     pkey(0, 3, 0x8001);
     check_reconnect(&mut a, &mut b);
@@ -122,7 +124,8 @@ fn pkey_is_found_at_any_table_index() {
 fn partitions_are_isolated_and_nonmember_ports_are_skipped() {
     let _devices = devices();
     pkey(0, 2, 0x8001);
-    let (mut a, mut b) = (node(in_partition(0x8001)), node(config()));
+    let mut a = node(in_partition(0x8001));
+    let mut b = node(config());
     a.transport.connect(&b.transport.address(), b"by tcp they meet, but not by RDMA").unwrap();
     drive([&mut a, &mut b], |[a, _]| !a.closed().is_empty());
     let (_, reason) = a.closed().remove(0);
@@ -176,7 +179,8 @@ fn late_port_becomes_a_rail_with_existing_regions_registered() {
 fn registration_failure_on_a_late_port_spares_other_rails() {
     let _devices = devices();
     port(1, false);
-    let (mut a, mut b) = (node(two_rails()), node(config()));
+    let mut a = node(two_rails());
+    let mut b = node(config());
     let (to_b, to_a) = join(&mut a, &mut b, b"a");
     a.region(4096, Access::LocalOnly);
     knob("software_hca_full", (1, 1));
@@ -215,7 +219,8 @@ fn transport_waits_for_a_port_if_configured() {
         waiting.ports.allow_standby = true;
         node(waiting)
     };
-    let (mut a, mut b) = (waiting("soft0"), waiting("soft1"));
+    let mut a = waiting("soft0");
+    let mut b = waiting("soft1");
     a.region(4096, Access::LocalOnly);
     let why = a.transport.connect(&b.transport.address(), b"").unwrap_err().to_string();
     assert!(why.contains("no RDMA port has come up yet"), "{why}");

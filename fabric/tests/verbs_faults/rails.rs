@@ -29,7 +29,8 @@ fn rails(node: &Verbs) -> Vec<&str> {
 #[test]
 fn on_one_network_each_node_keeps_its_own_port() {
     let _devices = devices();
-    let (mut a, mut b) = (preferring(0), preferring(1));
+    let mut a = preferring(0);
+    let mut b = preferring(1);
     check_reconnect(&mut a, &mut b);
     assert_eq!((rails(&a), rails(&b)), (vec!["soft0:1"], vec!["soft1:1"]));
 }
@@ -43,8 +44,10 @@ fn nodes_that_prefer_different_rails_connect_on_a_common_one() {
         (0..2).for_each(|device| knob("software_hca_lid", (device, lids[device as usize])));
         knob("software_hca_rail", (1, 1));
         let objects = live_objects();
-        let (mut a, mut b) = (preferring(0), preferring(1));
-        let ((dest, _, key), (source, local)) = (b.target(LEN), a.region(LEN, Access::LocalOnly));
+        let mut a = preferring(0);
+        let mut b = preferring(1);
+        let (dest, _, key) = b.target(LEN);
+        let (source, local) = a.region(LEN, Access::LocalOnly);
         source.write(0, &pattern(LEN, 5)).unwrap();
         // These posts precede the choice of the ports.
         let to_b = a.transport.connect(&b.transport.address(), b"a").unwrap();
@@ -65,7 +68,8 @@ fn nodes_that_prefer_different_rails_connect_on_a_common_one() {
 fn another_rail_takes_over_without_an_option() {
     let _devices = devices();
     knob("software_hca_rail", (1, 1));
-    let (mut a, mut b) = (preferring(0), preferring(0));
+    let mut a = preferring(0);
+    let mut b = preferring(0);
     let (to_b, to_a) = check_reconnect(&mut a, &mut b);
     knob("software_hca_port", (0, 0));
     wait_closed(&mut a, &mut b, to_b, to_a);
@@ -102,8 +106,10 @@ fn an_attempt_that_is_given_up_during_arp_leaks_nothing() {
     let _devices = devices();
     knob("software_hca_rail", (1, 1));
     let before = live_objects();
-    let (mut a, mut b) = (node(only("soft1")), node(config()));
-    let (to_b, objects) = (a.transport.connect(&b.transport.address(), b"").unwrap(), live_objects());
+    let mut a = node(only("soft1"));
+    let mut b = node(config());
+    let to_b = a.transport.connect(&b.transport.address(), b"").unwrap();
+    let objects = live_objects();
     drive([&mut a, &mut b], |_| live_objects() >= objects + 8);
     a.transport.disconnect(to_b);
     drive([&mut b], |[b]| b.transport.stats().half_open_dropped == 1);
@@ -123,8 +129,8 @@ fn a_guarded_region_is_not_registered_with_the_device() {
     let _devices = devices();
     let registered = [1 << 20, 256 << 20].map(|len| {
         let (mut a, mut b, to_b, _) = pair(&config());
-        let ((pool, region), (source, local)) =
-            (b.region(len, Access::Guarded(Arc::new(Anyone))), a.region(100, Access::LocalOnly));
+        let (pool, region) = b.region(len, Access::Guarded(Arc::new(Anyone)));
+        let (source, local) = a.region(100, Access::LocalOnly);
         source.write(0, &pattern(100, 1)).unwrap();
         let key = b.transport.remote_key(region).unwrap();
         a.transport.write(to_b, write(local, 100, &key, Some(1))).unwrap();

@@ -118,7 +118,8 @@ mod seccomp {
             let capacity = line.len();
             let mut rest = &mut line[..];
             let [epolls, others] = [&EPOLLS, &OTHERS].map(|n| n.load(Ordering::Relaxed));
-            let (last, took) = (LAST.load(Ordering::Relaxed), took.as_millis());
+            let last = LAST.load(Ordering::Relaxed);
+            let took = took.as_millis();
             let _ = writeln!(
                 rest,
                 "\nin {rounds} rounds {epolls} epoll calls and {others} other calls in {took} ms (last:{last})"

@@ -48,14 +48,16 @@ fn bind() -> VerbsTransport {
 
 impl Rig {
     pub fn new() -> Self {
-        let (mut a, mut b) = (bind(), bind());
+        let mut a = bind();
+        let mut b = bind();
         let to_b = a.connect(&b.address(), b"a").unwrap();
         let mut connected = false;
         while !connected {
             b.poll(&mut |_| {}).unwrap();
             a.poll(&mut |event| connected |= matches!(event, Event::Connected { .. })).unwrap();
         }
-        let (source, target) = (Memory::new(LEN).unwrap(), Memory::new(LEN).unwrap());
+        let source = Memory::new(LEN).unwrap();
+        let target = Memory::new(LEN).unwrap();
         let local = a.register(&source, Access::LocalOnly).unwrap();
         let region = b.register(&target, Access::RemoteWrite).unwrap();
         let key = b.remote_key(region).unwrap();

@@ -37,7 +37,8 @@ pub fn run_alone(args: &Args, role: &mut ProcessRole, plan: BatchPlan) -> anyhow
 pub fn lead(args: &Args, role: &mut ProcessRole) -> anyhow::Result<ExitCode> {
     // The files are read while the model loads. Rank 0 joins the cluster even if that fails or leaves nothing to do,
     // because `srun` would not stop the other ranks.
-    let (options, (sender, planned)) = (args.plan_options(), oneshot::channel());
+    let options = args.plan_options();
+    let (sender, planned) = oneshot::channel();
     std::thread::Builder::new().name("plan".into()).spawn(move || {
         let report =
             |error: &_| status_line(format_args!("{}; stopping once all ranks have joined", error_line(error)));
@@ -52,13 +53,15 @@ fn run(
     planned: impl Future<Output = anyhow::Result<BatchPlan>>,
 ) -> anyhow::Result<ExitCode> {
     ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
-    let (ranks, cores) = (role.nodes, host::cores(None, 1).max(2));
+    let ranks = role.nodes;
+    let cores = host::cores(None, 1).max(2);
     // Without a limit, each request in flight could tokenize on a thread of its own.
     let runtime =
         distkv_node::lifecycle::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
     let mut serving = ServingNode::start(std::slice::from_ref(&args.node), &runtime, role, Duty::Batch)?;
-    let (state, view) = (serving.state.clone(), serving.running.control.view().clone());
+    let state = serving.state.clone();
+    let view = serving.running.control.view().clone();
 
     let mut started = None;
     let work = async {
@@ -66,7 +69,9 @@ fn run(
         while !state.is_ready() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             if Instant::now() > deadline && !state.is_ready() {
-                let (members, limit, advice) = (view.members(), args.wait_seconds, args.node.fabric.key()?.advice());
+                let members = view.members();
+                let limit = args.wait_seconds;
+                let advice = args.node.fabric.key()?.advice();
                 bail!("only {members} other nodes have joined within --wait-seconds {limit}; {advice}");
             }
         }

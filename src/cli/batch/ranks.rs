@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn follow(args: &Args, role: &mut ProcessRole, rank: u32) -> anyhow::Result<ExitCode> {
     let runtime = distkv_node::lifecycle::runtime(2).build().context("cannot start the server's threads")?;
     let mut serving = ServingNode::start(std::slice::from_ref(&args.node), &runtime, role, Duty::BatchRunner)?;
-    let (view, advice) = (serving.running.control.view().clone(), serving.running.control.key_advice().to_owned());
+    let view = serving.running.control.view().clone();
+    let advice = serving.running.control.key_advice().to_owned();
     let outcome = runtime.block_on(serving.running.run(wait_for_end(&view, args.wait_limit(), &advice)))?;
     status_line(format_args!("rank {rank} generated {} tokens", serving.state.stats().generated_tokens));
     serving.stop(&runtime, async {})?;
@@ -31,7 +32,8 @@ pub fn follow(args: &Args, role: &mut ProcessRole, rank: u32) -> anyhow::Result<
 
 /// Resolves when rank 0 drains. Fails if it does not join within `wait_limit`, or disappears.
 async fn wait_for_end(view: &ClusterView, wait_limit: Duration, key_advice: &str) -> anyhow::Result<()> {
-    let (mut leader, mut seen) = (None, Instant::now());
+    let mut leader = None;
+    let mut seen = Instant::now();
     loop {
         let service = view.read(|_, ledger| {
             // Nodes from outside the job have rank 0 too, but they join later.

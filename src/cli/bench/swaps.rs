@@ -41,7 +41,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!((0.0..=8.0).contains(&args.skew), "--skew {}: must be from 0 to 8", args.skew);
     let cost =
         CostModel::preset(&args.cost).with_context(|| format!("--cost {}: there is no such device", args.cost))?;
-    let (models, nodes, load) = (args.models.into(), args.nodes.into(), Duration::from_secs(args.load_seconds));
+    let models = args.models.into();
+    let nodes = args.nodes.into();
+    let load = Duration::from_secs(args.load_seconds);
     let mut report = Report::new(format!(
         "swaps: the highest rate with a p90 of 10 s to the first token and of 100 ms between tokens; {models} models on \
          {nodes} nodes; virtual time"
@@ -49,7 +51,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let policies = [("cluster", Policy::Priced), ("gateway", Policy::Gateway), ("fixed", Policy::Fixed)];
     for seed in args.seeds {
         for (name, policy) in policies.into_iter().filter(|(_, policy)| *policy != Policy::Fixed || models <= nodes) {
-            let (skew, cost, seconds) = (args.skew, cost.clone(), 60.0 * f64::from(args.minutes));
+            let skew = args.skew;
+            let cost = cost.clone();
+            let seconds = 60.0 * f64::from(args.minutes);
             let found = Scenario { models, nodes, skew, load, cost, seed, policy, seconds }.capacity();
             let (rate, outcome) =
                 found.map_err(|it| anyhow!("invariant violated: seed {seed}, {name}: {}", it.broken))?;

@@ -58,7 +58,8 @@ impl ModelCosts {
         let cost = given()?;
         let is_fixed = self.all_reduce_us.is_some() && cost.ranks > 1;
         ensure!(!is_fixed, "--all-reduce-us: the all-reduces of {} are a part of its step times", cost.name);
-        let (cost, ranks) = (self.with_all_reduce(cost), u32::from(self.tensor_parallel_size.unwrap_or(1)));
+        let cost = self.with_all_reduce(cost);
+        let ranks = u32::from(self.tensor_parallel_size.unwrap_or(1));
         ensure!(
             ranks <= cost.host_instances,
             "--tensor-parallel-size: a host has only {} of {}",
@@ -79,10 +80,12 @@ impl ModelCosts {
     /// `None` without `--model`.
     fn derive(&self) -> anyhow::Result<Option<CostModel>> {
         let Some((path, gpu)) = self.model.as_ref().zip(self.gpu) else { return Ok(None) };
-        let (model, ranks) = (model_arg::preview(path, &Edition::default())?, self.tensor_parallel_size.unwrap_or(1));
+        let model = model_arg::preview(path, &Edition::default())?;
+        let ranks = self.tensor_parallel_size.unwrap_or(1);
         let all_reduce_ns = self.all_reduce_us.map(|us| 1e3 * f64::from(us));
         let derivation = Derivation { model: &model, gpu, all_reduce_ns, measured: None };
-        let (weights, layout) = (derivation.weights()?, Layout { tensor: ranks.into(), pipeline: 1 });
+        let weights = derivation.weights()?;
+        let layout = Layout { tensor: ranks.into(), pipeline: 1 };
         let planner = derivation.planner(&*weights, HOST_GPUS);
         let advice = match ranks as usize == HOST_GPUS {
             true => "step times are derived for one host, so choose a larger --gpu or a quantized checkpoint",
@@ -130,7 +133,8 @@ impl Measured {
     /// Scales the reading of `cost` by the ratio of the measured decode step to that of `derived`, and its arithmetic by
     /// that of the prefill.
     fn scale(&self, cost: &mut CostModel, derived: &CostModel) {
-        let ((depth, decode_ns), (rows, prefill_ns)) = (self.decode, self.prefill);
+        let (depth, decode_ns) = self.decode;
+        let (rows, prefill_ns) = self.prefill;
         let reading = decode_ns / (derived.rows_ns(1) + derived.logits_ns(1) + derived.attention_ns(1, depth));
         let arithmetic = prefill_ns / (derived.rows_ns(rows) + derived.attention_ns(rows, rows as u64 / 2));
         let experts = cost.experts.as_mut().map(|experts| &mut experts.all_ns);
@@ -169,7 +173,8 @@ impl Derivation<'_> {
         sizes.retain(|size| size.is_power_of_two() && host_gpus.is_multiple_of(*size));
         let holding = |tensor, pipeline| planner.that_holds(Layout { tensor, pipeline }, tokens.max(MIN_POOL_TOKENS));
         let pipelines = (2..=planner.max_stages()).filter_map(|stages| holding(*sizes.last()?, stages)).take(2);
-        let (mut variants, mut smallest) = (Vec::new(), None);
+        let mut variants = Vec::new();
+        let mut smallest = None;
         for Recommended { sizes, .. } in sizes.iter().filter_map(|tensor| holding(*tensor, 1)).chain(pipelines) {
             let layout = Layout { tensor: sizes.tensor_parallel_size, pipeline: sizes.pipeline_parallel_size };
             let token_ranks = sizes.decode_context_parallel_size;
@@ -191,7 +196,8 @@ impl Derivation<'_> {
     }
 
     fn of_instance(&self, planned: Planned<'_>, layout: Layout, token_ranks: usize) -> anyhow::Result<CostModel> {
-        let (config, ranks) = (&self.model.config, layout.tensor as u32);
+        let config = &self.model.config;
+        let ranks = layout.tensor as u32;
         let mut cost = self.without_communication(planned, layout, token_ranks)?;
         if let Some(measured) = &self.measured {
             let derived = self.without_communication(planned, Layout { tensor: measured.tensor, pipeline: 1 }, 1)?;
@@ -211,12 +217,15 @@ impl Derivation<'_> {
         layout: Layout,
         token_ranks: usize,
     ) -> anyhow::Result<CostModel> {
-        let (model, gpu, ranks) = (self.model, self.gpu, layout.tensor as u32);
+        let model = self.model;
+        let gpu = self.gpu;
+        let ranks = layout.tensor as u32;
         let (plan, _) = planner.plan(planner.partition(layout)?, token_ranks)?;
         // Times and bytes are summed over all stages.
         let partition = planner.partition(Layout { pipeline: 1, ..layout })?;
         let partition = partition.divide(weights, Division { token_ranks, ..Division::GPU })?;
-        let (share, groups) = (partition.share(0), partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16));
+        let share = partition.share(0);
+        let groups = partition.local_groups(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16);
         let StepWork { layers, experts, selected_share, lm_head, mixers } = StepWork::of(&share, weights);
         let read_ns = |bytes: f64| 1e9 * bytes / (READING * gpu.memory_bytes_s);
         let compute_ns = |flops: f64, part: f64| 1e9 * flops / (part * gpu.flops_s);

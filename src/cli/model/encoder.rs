@@ -9,7 +9,9 @@ use serde_json::{Value, json};
 use super::{bytes, count, line};
 
 pub fn inspect(model: &ModelFiles, encoder: &EncoderModel) -> Value {
-    let (config, embedding, tensors) = (&model.config, model.embedding.clone().unwrap_or_default(), encoder.tensors());
+    let config = &model.config;
+    let embedding = model.embedding.clone().unwrap_or_default();
+    let tensors = encoder.tensors();
     let mut types = BTreeMap::<String, Value>::new();
     for dtype in tensors.iter().filter_map(|(_, dtype)| *dtype) {
         let lengths = tensors.iter().filter(|(_, other)| *other == Some(dtype)).map(|(len, _)| len);
@@ -51,7 +53,8 @@ pub fn print_report(report: &Value) {
     };
     line("name", report["name"].as_str().unwrap_or_default().to_owned());
     line("family", format!("{}, an encoder without KV", report["family"].as_str().unwrap_or_default()));
-    let (parameters, on_gpu) = (count(number("parameters")), bytes(number("gpu_weight_bytes")));
+    let parameters = count(number("parameters"));
+    let on_gpu = bytes(number("gpu_weight_bytes"));
     let stored = if number("weight_bytes") > 0 { bytes(number("weight_bytes")) } else { "no weight files".into() };
     line("weights", format!("{parameters} parameters, {stored}; about {on_gpu} on a GPU"));
     line("shape", format!("{} layers, hidden {}, ffn {}", report["layers"], report["hidden"], report["ffn"]));

@@ -17,7 +17,9 @@ pub struct Gpu {
 }
 
 const fn gpu(name: &'static str, mib: usize, [memory_tb_s, tflops_s, link_gb_s]: [f64; 3], host: &'static str) -> Gpu {
-    let (memory_bytes_s, flops_s, link_bytes_s) = (memory_tb_s * 1e12, tflops_s * 1e12, link_gb_s * 1e9);
+    let memory_bytes_s = memory_tb_s * 1e12;
+    let flops_s = tflops_s * 1e12;
+    let link_bytes_s = link_gb_s * 1e9;
     Gpu { name, memory: mib << 20, memory_bytes_s, flops_s, link_bytes_s, host }
 }
 

@@ -16,7 +16,8 @@ type Stamps = BTreeMap<String, (u64, i64, i64)>;
 /// Calls `write`, which creates a configuration, weights and the files named `others` in `dir`. It first removes the
 /// model of an earlier call. It fails, and changes nothing, if one of those files has another origin or was modified.
 pub fn replace<T>(dir: &Path, others: &[&str], write: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (list, context) = (dir.join(LIST), || format!("--out {}", dir.display()));
+    let list = dir.join(LIST);
+    let context = || format!("--out {}", dir.display());
     fs::create_dir_all(dir).with_context(context)?;
     let is_written = |name: &String| is_of_model(name) || others.contains(&name.as_str());
     let own: Stamps = fs::read(&list).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();

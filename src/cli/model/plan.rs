@@ -149,8 +149,10 @@ impl<'a> Planner<'a> {
     /// The plan of the rank that holds the fewest tokens, and the longest context that fits.
     pub fn plan(&self, partition: Partition, token_ranks: usize) -> Result<(MemoryPlan, usize), LayoutError> {
         let partition = partition.divide(self.weights, Division { token_ranks, ..Division::GPU })?;
-        let (layout, first) = (partition.layout(), partition.share(0));
-        let (ranks, gpus) = (layout.ranks(), self.gpus.unwrap_or(layout.ranks()));
+        let layout = partition.layout();
+        let first = partition.share(0);
+        let ranks = layout.ranks();
+        let gpus = self.gpus.unwrap_or(layout.ranks());
         let sequences = max_sequences(if self.scales_batch { layout.tensor } else { 1 });
         let schedule = SchedulerConfig::GPU.sized(SchedulerConfig::GPU.chunk_rows, sequences);
         let alone = Peers { local: (gpus / ranks).saturating_sub(1), remote: 0 };
@@ -208,7 +210,8 @@ impl<'a> Planner<'a> {
 
     /// The layouts with the fewest GPUs that hold a context of `tokens`.
     fn smallest(&self, tokens: usize) -> Vec<Recommended> {
-        let (tensor_sizes, stages) = (self.tensor_sizes(), self.max_stages());
+        let tensor_sizes = self.tensor_sizes();
+        let stages = self.max_stages();
         let with = |gpus: usize| {
             let sizes =
                 tensor_sizes.iter().rev().filter(|tensor| gpus.is_multiple_of(**tensor) && gpus / **tensor <= stages);
@@ -232,10 +235,12 @@ impl PlanOptions {
         anyhow::ensure!(model.encoder.is_none(), "--gpu plans KV memory, and an encoder has none; omit the option");
         let given = self.host_memory.map(|bytes| HostMemory { available: bytes.0, cgroup: None });
         let host = given.or_else(HostMemory::now).context("cannot determine the free memory; set --host-memory")?;
-        let (config, weights) = (&model.config, model.expected_weights()?);
+        let config = &model.config;
+        let weights = model.expected_weights()?;
         let context =
             self.max_model_len.filter(|tokens| *tokens > 0).map_or(config.max_positions, |tokens| tokens as usize);
-        let (host_weights, host_memory) = (Share::whole(config).host_bytes(&*weights) as usize, host.usable());
+        let host_weights = Share::whole(config).host_bytes(&*weights) as usize;
+        let host_memory = host.usable();
         let planner = Planner::new(model, &*weights, (gpu, self.gpus.map(usize::from)), host);
         let [tensor, pipeline, token_ranks] =
             [self.tensor_parallel_size, self.pipeline_parallel_size, self.decode_context_parallel_size]

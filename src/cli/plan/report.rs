@@ -72,7 +72,8 @@ struct Assignment {
 
 impl Entry {
     fn new((named, models): (&[Named], &[ModelProfile]), planner: &mut Planner<'_>, cell: &Cell) -> Self {
-        let (prediction, (variant, instances)) = (planner.predict(cell), cell.instances());
+        let prediction = planner.predict(cell);
+        let (variant, instances) = cell.instances();
         let variant = &models[cell.models()[0]].variants[variant];
         let served = |((&index, p90), kv_bytes): ((&usize, _), _)| Served {
             index,
@@ -110,7 +111,8 @@ impl Entry {
         if models.len() > 1 {
             return Ok(json!({"models": models, "max-resident": models.len()}));
         }
-        let (mut options, Sizes { tensor_parallel_size: tensor, .. }) = (models.remove(0), self.sizes);
+        let mut options = models.remove(0);
+        let Sizes { tensor_parallel_size: tensor, .. } = self.sizes;
         let numbers = [
             ("instances", self.instances, 1),
             ("tensor-parallel-size", tensor, 1),
@@ -154,7 +156,8 @@ impl Report {
         compared: impl IntoIterator<Item = Compared>,
     ) {
         self.comparison.extend(compared.into_iter().map(|compared| {
-            let (mut describe, result) = (|cell| summary(&Entry::new(models, planner, cell)), compared.result.as_ref());
+            let mut describe = |cell| summary(&Entry::new(models, planner, cell));
+            let result = compared.result.as_ref();
             let layout = result.iter().flat_map(|result| &result.layout).map(&mut describe).collect();
             Assignment { layout, limited_by: result.map(|result| describe(&result.weakest)), compared }
         }));
@@ -198,7 +201,8 @@ impl Report {
     }
 
     fn print(&self, args: &Args) {
-        let (best, gpu) = (&self.layouts[0], args.gpu.name);
+        let best = &self.layouts[0];
+        let gpu = args.gpu.name;
         outln!("The load has {:.3} requests per second.", self.load_requests_s);
         outln!(
             "{} of {} {gpu} GPUs carry {:.2} times the load within the objectives.",

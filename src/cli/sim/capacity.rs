@@ -32,8 +32,8 @@ pub(super) fn find(
     first: f64,
     mut probe: impl FnMut(f64, Config) -> Report,
 ) -> anyhow::Result<()> {
-    let (cost, LatencyLimits { limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms }) =
-        (pooled.setup.cost.clone(), args.limits);
+    let cost = pooled.setup.cost.clone();
+    let LatencyLimits { limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms } = args.limits;
     let [inter_token, ttft, ttft_p99] =
         [limit_tpot_ms, limit_ttft_ms, limit_ttft_p99_ms].map(|ms| Duration::from_millis(ms.into()));
     let search = |configs: Vec<Config>| {
@@ -53,7 +53,8 @@ pub(super) fn find(
     }
     reports.iter().for_each(print);
     for (index, Capacity { mode, router, chunk, speed, failed_at, .. }) in found.iter().enumerate() {
-        let (mode, load) = (label(mode, router.as_ref()), name(*speed));
+        let mode = label(mode, router.as_ref());
+        let load = name(*speed);
         let load = chunk.map_or(load.clone(), |chunk| format!("{load} with --chunk {chunk}"));
         match failed_at {
             _ if *speed == 0.0 => outln!("capacity, {mode}: no load meets the objectives"),

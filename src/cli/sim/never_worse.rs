@@ -10,11 +10,13 @@ use super::{Args, WORLD_LOG, check_invariants, compare, run_with_progress};
 use crate::cli::output::outln;
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let (mut reports, mut slower) = (Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut slower = Vec::new();
     let mut log = args.world_log.as_ref();
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
         for &load in DrawnLoad::of_seed(seed) {
-            let (first, mut device) = (reports.len(), String::new());
+            let first = reports.len();
+            let mut device = String::new();
             for [pooled, simpler] in load.variants(seed) {
                 device.clone_from(&pooled.setup.cost.name);
                 let [pooled, simpler] = [Config { keep_log: log.is_some(), ..pooled }, simpler]
@@ -34,7 +36,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             let sum = |side: usize, of: fn(&Report) -> f64| runs[side..].iter().step_by(2).map(of).sum::<f64>();
             let figures: [fn(&Report) -> f64; 2] = [|report| report.tokens_s, |report| report.whole_ms.mean];
             let [ratio, latency] = figures.map(|figure| sum(0, figure) / sum(1, figure));
-            let (baseline, loans) = (&runs[1].mode, sum(0, |it| it.loans as f64) / (runs.len() / 2) as f64);
+            let baseline = &runs[1].mode;
+            let loans = sum(0, |it| it.loans as f64) / (runs.len() / 2) as f64;
             if !args.json {
                 let ratios = format!("throughput {ratio:.3}  mean latency {latency:.3}");
                 outln!("seed {seed:<5} {device:<9} {loans:>6.0} loans  {ratios}  against {baseline}");

@@ -33,9 +33,12 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
         anyhow::Ok(Config { window: Some(load.window()), ..config })
     };
     if args.capacity {
-        let (first, mut known, mut failure) = (pooled(most)?, BTreeMap::new(), Ok(()));
+        let first = pooled(most)?;
+        let mut known = BTreeMap::new();
+        let mut failure = Ok(());
         let probe = |users: f64, config: Config| {
-            let (users, name) = (whole(users), label(&config.mode, config.router().as_ref()));
+            let users = whole(users);
+            let name = label(&config.mode, config.router().as_ref());
             let key = (
                 name.clone(),
                 users,
@@ -56,11 +59,13 @@ pub(super) fn run(args: &Args, cost: &CostModel, mut recordings: Recordings) -> 
         let found = capacity::find(args, first, most.users as f64, probe);
         return failure.and(found);
     }
-    let (mut reports, mut points) = (Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut points = Vec::new();
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
         for &users in &args.agents.users {
             for config in systems(args, pooled(load(users, seed))?).into_iter().flatten() {
-                let (name, gpus) = (label(&config.mode, config.router().as_ref()), config.gpus());
+                let name = label(&config.mode, config.router().as_ref());
+                let gpus = config.gpus();
                 let system = if args.seeds > 1 { format!("{name}, seed {seed}") } else { name };
                 let report = run_with_progress(format!("{system}, {users} users"), config).report;
                 points.push(CurvePoint {

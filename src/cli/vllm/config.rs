@@ -66,7 +66,8 @@ impl Reader<'_> {
     }
 
     pub(super) fn options(self, entries: Mapping) -> Result<Options, String> {
-        let (Options { mut given, mut named }, own) = (Options::default(), self.own);
+        let Options { mut given, mut named } = Options::default();
+        let own = self.own;
         for (key, node) in entries {
             let spelled = format!("--{key}");
             let (name, keys) = words::canonical(&spelled, own);

@@ -45,7 +45,8 @@ fn role(item: YamlNode, reader: Reader<'_>) -> Result<Role, String> {
     let mut take = |name: &str| entries.extract_if(.., |(key, _)| key == name).next().map(|(_, node)| node);
     let instances = take("instances").map_or(Value::from(1), YamlNode::into_json);
     let models = take("models").map(|list| models::entries(list, reader)).transpose()?.unwrap_or_default();
-    let (instances, options) = (count("instances", &instances.to_string())?, reader.options(entries)?);
+    let instances = count("instances", &instances.to_string())?;
+    let options = reader.options(entries)?;
     let has = |name: &str| options.given.iter().any(|option| option.name == name);
     if usize::from(has("--model")) + usize::from(has("--no-model")) + usize::from(!models.is_empty()) != 1 {
         return Err("give one of `model`, `models` and `no-model`".into());
@@ -82,8 +83,8 @@ pub(super) fn check_shared<'a>(options: impl Iterator<Item = &'a Given>) -> Resu
 
 /// The index of the role of `rank`, and its place. The roles take consecutive ranks in their order.
 pub(super) fn place(roles: &[Role], rank: Option<&Rank>, path: &str) -> Result<(usize, LayoutPlace), String> {
-    let (needed, size) =
-        (roles.iter().map(|role| role.instances * role.ranks).sum::<u32>(), rank.map_or(1, |rank| rank.size));
+    let needed = roles.iter().map(|role| role.instances * role.ranks).sum::<u32>();
+    let size = rank.map_or(1, |rank| rank.size);
     if size != needed {
         let serve = format!("serve --config {}", shlex::try_quote(path).unwrap_or(path.into()));
         return Err(format!(
@@ -92,7 +93,8 @@ pub(super) fn place(roles: &[Role], rank: Option<&Rank>, path: &str) -> Result<(
         ));
     }
     let instances = roles.iter().map(|role| role.instances).sum();
-    let (mut offset, mut earlier) = (rank.map_or(0, |rank| rank.rank), 0);
+    let mut offset = rank.map_or(0, |rank| rank.rank);
+    let mut earlier = 0;
     for (index, role) in roles.iter().enumerate() {
         let number = offset / role.ranks;
         if number < role.instances {

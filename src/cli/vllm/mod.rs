@@ -96,7 +96,9 @@ impl CommandLine {
         let Words { models, options, verbatim } = Words::split(given.split_off(at + 1), own)?;
         let mut line = Self { head: given, words: Words { models, verbatim, ..Words::default() }, ..Self::default() };
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
-        let (mut listed, mut from_files, mut layouts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut listed = Vec::new();
+        let mut from_files = Vec::new();
+        let mut layouts = Vec::new();
         for file in &files {
             let config::File { options, models, layout } = config::Reader { path: file.text()?, own, env }.read()?;
             listed.extend(models);
@@ -177,7 +179,8 @@ impl CommandLine {
 
     /// The line for one of the node's models, whose own options replace the node's.
     fn with_model(&self, entry: Entry, own: &Command) -> Result<Self, String> {
-        let (mut line, mut specific) = (self.clone(), Self::default());
+        let mut line = self.clone();
+        let mut specific = Self::default();
         let in_entry = |error: String| format!("{}: {error}", entry.origin.as_deref().unwrap_or_default());
         entry.options.given.iter().try_for_each(|option| specific.add(option.clone(), own)).map_err(in_entry)?;
         let names = specific.words.options.iter().map(|option| option.name.as_str());

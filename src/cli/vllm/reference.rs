@@ -21,7 +21,9 @@ fn spans<'a>(words: impl IntoIterator<Item = &'a &'a str>) -> String {
 }
 
 fn tables() -> String {
-    let (mut mapped, mut ignored, mut refused) = (BTreeMap::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut mapped = BTreeMap::new();
+    let mut ignored = Vec::new();
+    let mut refused = BTreeMap::<_, Vec<_>>::new();
     for (name, rule) in table::rules() {
         match rule {
             Rule::Renamed(own) => _ = mapped.insert(name.to_owned(), format!("The same as `{own}`.")),

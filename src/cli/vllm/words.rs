@@ -27,7 +27,8 @@ pub(super) struct Words {
 impl Words {
     /// An unknown option is kept, so that clap reports it.
     pub(super) fn split(given: Vec<OsString>, own: &Command) -> Result<Self, String> {
-        let (mut words, mut given) = (Self::default(), given.into_iter().peekable());
+        let mut words = Self::default();
+        let mut given = given.into_iter().peekable();
         while let Some(word) = given.next() {
             if word == "--" {
                 words.verbatim = [word].into_iter().chain(given).collect();
@@ -43,7 +44,8 @@ impl Words {
                 continue;
             }
             let mut parts = word.as_bytes().splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
-            let (spelled, attached) = (parts.next().unwrap_or_default().to_string_lossy(), parts.next());
+            let spelled = parts.next().unwrap_or_default().to_string_lossy();
+            let attached = parts.next();
             if let Some(short) = with_attached_value(&word, &spelled, own) {
                 words.options.push(short);
                 continue;

@@ -43,7 +43,8 @@ impl YamlNode {
             Self::Map(entries) => entries,
             scalar => return Ok(scalar),
         };
-        let (mut own, mut sources) = (Mapping::new(), Vec::new());
+        let mut own = Mapping::new();
+        let mut sources = Vec::new();
         for (key, node) in entries {
             match (key.as_str(), node.merged()?) {
                 (MERGE_KEY, Self::List(items)) => sources = items,

@@ -64,8 +64,10 @@ impl Lender {
         let device = CudaDevice::new(options).map_err(text)?;
         let pool = Arc::new(device.pool(KV, 8).map_err(text)?);
         let manager = RManager::new(PoolSource::Pool(pool), 1.0, Duration::from_secs(1));
-        let (transport, stats) = (Box::new(LoopbackTransport::bind()), Arc::<CreditorStats>::default());
-        let (address, kernel) = (transport.address(), Box::new(device.holder().map_err(text)?));
+        let transport = Box::new(LoopbackTransport::bind());
+        let stats = Arc::<CreditorStats>::default();
+        let address = transport.address();
+        let kernel = Box::new(device.holder().map_err(text)?);
         let creditor = Creditor::new(transport, manager.lent_pool().clone(), kernel, stats.clone(), gate_timeout);
         Ok(Self { stats, creditor, address, manager, debtors: 0, device })
     }
@@ -74,7 +76,8 @@ impl Lender {
         self.debtors += 1;
         let id = InstanceId(self.debtors.into());
         let grant = self.manager.reserve(Duration::ZERO, id, 1, 1, &KV).unwrap();
-        let (mut transport, inbox) = (LoopbackTransport::bind(), Mailbox::new(GEOMETRY).unwrap());
+        let mut transport = LoopbackTransport::bind();
+        let inbox = Mailbox::new(GEOMETRY).unwrap();
         let region = transport.register(inbox.memory(), Access::RemoteWrite).unwrap();
         let layers: [_; LAYERS] = std::array::from_fn(|kv| LayerAttention { heads: HEADS, window: None, kv });
         let key = transport.remote_key(region).unwrap().into();
@@ -135,7 +138,9 @@ impl Debtor {
 
     /// Sends the query of `layer`. After the reply, the creditor has time to prepare for the next one.
     pub fn query(&mut self, lender: &mut Lender, layer: usize) -> Reply {
-        let (slot, step, rows) = ((layer % SLOTS) as u8, self.step, ROWS as u32);
+        let slot = (layer % SLOTS) as u8;
+        let step = self.step;
+        let rows = ROWS as u32;
         let header = SlotHeader {
             step,
             layer: layer as u32,
@@ -148,7 +153,8 @@ impl Debtor {
         let query = [&header.encode()[..], &random_bytes(1 + layer as u64, GEOMETRY.rows_bytes(ROWS))].concat();
         self.write(&self.query_key.clone(), GEOMETRY.offset(slot), &query, Some(SlotNotify::Query(slot).encode()));
 
-        let (_log, mut has_arrived) = (LaunchLog::start(), false);
+        let _log = LaunchLog::start();
+        let mut has_arrived = false;
         lender.creditor.poll().unwrap();
         let launches = launch_log::take();
         self.transport.poll(&mut |event| has_arrived |= matches!(event, Event::Notified { .. })).unwrap();
@@ -176,7 +182,8 @@ impl Debtor {
         let memory = Memory::new(bytes.len()).unwrap();
         memory.write(0, bytes).unwrap();
         let local = self.transport.register(&memory, Access::LocalOnly).unwrap();
-        let (len, remote_offset) = (bytes.len() as u64, offset as u64);
+        let len = bytes.len() as u64;
+        let remote_offset = offset as u64;
         self.transport.write(self.peer, Write { local, local_offset: 0, len, remote, remote_offset, notify }).unwrap();
     }
 

@@ -44,7 +44,8 @@ impl Process {
         command.arg(rank::OPTION).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.envs([("NCCL_NET", "Socket"), ("NCCL_SOCKET_IFNAME", "lo")]);
         let mut child = command.env("NCCL_HOSTID", format!("distkv-rank-{}", job.index)).spawn().map_err(text)?;
-        let (output, (sender, answers)) = (BufReader::new(child.stdout.take().expect("piped")), channel());
+        let output = BufReader::new(child.stdout.take().expect("piped"));
+        let (sender, answers) = channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 // NCCL logs to standard output too.
@@ -100,13 +101,15 @@ fn start(job: &Job, tasks: &[Task]) -> Result<Vec<Process>, String> {
 }
 
 fn job(settings: &Settings, folder: &Path, kv: KvDtype) -> Result<Job, String> {
-    let (gpu, is_f16) = (ordinal(settings)?, kv == KvDtype::F16);
+    let gpu = ordinal(settings)?;
+    let is_f16 = kv == KvDtype::F16;
     Ok(Job { gpu, folder: folder.into(), is_f16, layout: (1, 1), most_token_ranks: 1, index: 0, task: Task::Logits })
 }
 
 /// The rows of logits of an instance.
 fn logits(job: &Job) -> Result<Vec<Vec<f32>>, String> {
-    let (ranks, mut rows) = (start(job, &vec![Task::Logits; job.layout.0 * job.layout.1])?, Vec::new());
+    let ranks = start(job, &vec![Task::Logits; job.layout.0 * job.layout.1])?;
+    let mut rows = Vec::new();
     for rank in &ranks {
         let columns: Vec<Vec<f32>> = rank.receive()?;
         rows.resize(rows.len().max(columns.len()), Vec::new());
@@ -125,7 +128,8 @@ fn compare<T>(
     let folder = tempfile::tempdir().map_err(text)?;
     write(folder.path()).map_err(text)?;
     let job = job(settings, folder.path(), kv)?;
-    let (want, mut worst) = (rank::logits_of_one_device(&job).map_err(text)?, 0f64);
+    let want = rank::logits_of_one_device(&job).map_err(text)?;
+    let mut worst = 0f64;
     for layout @ &(tensor, pipeline, most_token_ranks) in layouts {
         let got = logits(&Job { layout: (tensor, pipeline), most_token_ranks, ..job.clone() })
             .map_err(|error| format!("as {layout:?}: {error}"))?;
@@ -192,9 +196,11 @@ pub fn failures(settings: &Settings) -> Result<String, String> {
     if let Err(reason) = Lib::get() {
         return Ok(format!("{SKIPPED}{reason}"));
     }
-    let (folder, Model { config, seed, .. }) = (tempfile::tempdir().map_err(text)?, Model::fused());
+    let folder = tempfile::tempdir().map_err(text)?;
+    let Model { config, seed, .. } = Model::fused();
     synth::synth_to(folder.path(), &config, seed, DType::Bf16).map_err(text)?;
-    let (job, mut slowest) = (job(settings, folder.path(), KvDtype::Bf16)?, Duration::ZERO);
+    let job = job(settings, folder.path(), KvDtype::Bf16)?;
+    let mut slowest = Duration::ZERO;
     for layout in [(2, 1), (1, 2)] {
         let mut ranks = start(&Job { layout, ..job.clone() }, &[Task::Hang, Task::Abort])?;
         ranks[0].receive::<()>()?;

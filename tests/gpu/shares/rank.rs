@@ -145,7 +145,8 @@ fn check_gathered(
     own: &[Vec<f32>],
     share: &Share,
 ) -> Result<()> {
-    let (vocab, mut sampled) = (share.config.vocab, Vec::new());
+    let vocab = share.config.vocab;
+    let mut sampled = Vec::new();
     let mut mask = vec![0u32; vocab.div_ceil(32)];
     share.vocab.clone().for_each(|token| mask[token / 32] |= 1 << (token % 32));
     let greedy = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
@@ -163,7 +164,8 @@ fn check_gathered(
 }
 
 pub fn logits_of_one_device(job: &Job) -> Result<Vec<Vec<f32>>> {
-    let ((ModelFiles { config, weights, .. }, mut device), mut rows) = (job.open()?, Vec::new());
+    let (ModelFiles { config, weights, .. }, mut device) = job.open()?;
+    let mut rows = Vec::new();
     let mut model = Transformer::load(&mut device, &config, &*weights, MAX_ROWS, 8, |_| {})?;
     let groups = config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, job.kv_dtype()));
     let pool = job.pool(&mut device, &Share::whole(model.config()), groups)?;
@@ -197,7 +199,8 @@ struct Rank {
 impl Rank {
     fn start(job: &Job) -> Result<Self> {
         let (ModelFiles { config, weights, .. }, mut device) = job.open()?;
-        let (layout, handle) = (job.layout(), NcclHandle::default());
+        let layout = job.layout();
+        let handle = NcclHandle::default();
         let mut partition = Partition::new(&config, &*weights, layout, &vec![1; layout.pipeline])?;
         if job.most_token_ranks > 1 {
             let token_ranks =
@@ -239,7 +242,9 @@ impl Rank {
 
     fn logits(&mut self) -> Result<Vec<Vec<f32>>> {
         self.warm_up()?;
-        let (_log, mut rows, mut replayed) = (LaunchLog::start(), Vec::new(), Vec::new());
+        let _log = LaunchLog::start();
+        let mut rows = Vec::new();
+        let mut replayed = Vec::new();
         for (index, step) in steps(self.share.config.vocab).iter().enumerate() {
             rows.extend(self.step(step)?);
             replayed.extend(launch_log::take().iter().all(|kernel| kernel.starts_with("sample")).then_some(index));
@@ -251,7 +256,8 @@ impl Rank {
     /// A graph is replayed only if a further rank of the stage has it too, and captured again if that one has lost it.
     fn follow_a_peer(&mut self) -> Result<()> {
         use GraphState::{Captured, Cold, Unsuitable, Warm};
-        let (_log, step) = (LaunchLog::start(), steps(self.share.config.vocab).pop().expect("there are steps"));
+        let _log = LaunchLog::start();
+        let step = steps(self.share.config.vocab).pop().expect("there are steps");
         // The third of these steps captures the graph.
         for (state, replays) in
             [(Unsuitable, false), (Cold, false), (Warm, false), (Captured(3), true), (Captured(1), false)]
@@ -281,7 +287,8 @@ impl Rank {
             handle.abort(ABORT_REASON);
             aborted
         });
-        let (blocked, returned) = (self.decode(3), Instant::now());
+        let blocked = self.decode(3);
+        let returned = Instant::now();
         let aborted = watchdog.join().expect("the watchdog does not panic");
         let took = returned.checked_duration_since(aborted).context("the step did not wait for the other rank")?;
         ensure!(took < ABORT_TIMEOUT, "the abort took {took:?}");

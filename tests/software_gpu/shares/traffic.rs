@@ -16,7 +16,8 @@ struct Ranks {
 
 impl Ranks {
     fn start(arguments: &str) -> Self {
-        let (folder, mut command) = (tempfile::tempdir().unwrap(), serve(arguments));
+        let folder = tempfile::tempdir().unwrap();
+        let mut command = serve(arguments);
         command.args("--port 0 --chunk-tokens 128 --max-sequences 2 --block-tokens 16 --kv-tokens 1024".split(' '));
         command.args(["--log", "distkv_engine::parallel=trace"]).arg(model_with(folder.path(), 2, 64));
         command.env("FAKE_NCCL_LOG", folder.path().join("nccl.log"));

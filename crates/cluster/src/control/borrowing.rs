@@ -263,7 +263,9 @@ impl Borrower<'_> {
     fn send_loan_requests(&mut self, loan_requests: &[LoanRequest]) {
         let Some(shape) = self.peers.config.shape else { return };
         for pending in loan_requests {
-            let (ticket, request, blocks) = (pending.ticket, pending.request, pending.blocks);
+            let ticket = pending.ticket;
+            let request = pending.request;
+            let blocks = pending.blocks;
             self.peers.send_to_creditor(
                 self.now,
                 pending.creditor,
@@ -367,7 +369,8 @@ impl Borrower<'_> {
             {
                 self.begin_lease(creditor, lease_ms, pinning.until);
                 let (pinned_at, blocks) = grant.blocks.into_iter().unzip();
-                let (epoch, request) = (grant.epoch, pinning.request);
+                let epoch = grant.epoch;
+                let request = pinning.request;
                 let loan = Loan { creditor, loan: grant.loan, epoch, request, blocks, pinned_at };
                 pinning.mark(&loan, true);
                 pinning.granted.push((creditor, loan.loan));

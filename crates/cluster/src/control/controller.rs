@@ -104,7 +104,8 @@ impl Controller {
         config.check()?;
         host_tier.iter().try_for_each(|(_, addresses)| check_addresses(addresses))?;
         self.peers.disconnect_all();
-        let (join, directory) = (std::mem::take(&mut self.peers.config.join), self.peers.config.directory.clone());
+        let join = std::mem::take(&mut self.peers.config.join);
+        let directory = self.peers.config.directory.clone();
         self.peers.config = Config { join, directory, ..config };
         {
             let mut directory = self.peers.config.directory.write();
@@ -473,7 +474,8 @@ impl Controller {
     /// leases expire, because the member may only be partitioned and may still be writing to the blocks.
     fn down(&mut self, now: Duration, node: NodeId) {
         if self.ledger().node(node).is_some_and(|row| row.service == Service::Draining) {
-            let (before, lenders) = (self.slack(), lenders(self.creditors()));
+            let before = self.slack();
+            let lenders = lenders(self.creditors());
             self.reported.expect_return(now, &before, lenders);
         }
         let instance = self.ledger().node(node).map(|row| row.instance);
@@ -530,7 +532,8 @@ impl Controller {
     }
 
     fn learn(&mut self, now: Duration, row: Row) {
-        let (instance, node) = (row.instance, row.node());
+        let instance = row.instance;
+        let node = row.node();
         let earlier = self.ledger().node(node).map(|row| row.instance);
         let is_new_seat = !instance.is_host_tier() && self.peers.members.add_seat(&row, self.peers.swim.me());
         if is_new_seat && row.process() == self.own().node() {
@@ -562,8 +565,10 @@ impl Controller {
         let Some((row, member)) = self.ledger().get(instance).zip(self.peers.members.up().get(&instance.node())) else {
             return;
         };
-        let (own, incarnation) = (&self.peers.config, member.incarnation);
-        let (cleared_at, clear_proof) = (row.cleared_at, row.clear_proof);
+        let own = &self.peers.config;
+        let incarnation = member.incarnation;
+        let cleared_at = row.cleared_at;
+        let clear_proof = row.clear_proof;
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         let is_same_model = row.profile.model.is_some() && row.profile.model == own.profile.model;
         let may_be_hosted = may_be_hosted(row, &self.peers);
@@ -614,7 +619,8 @@ impl Controller {
 
     fn maintain_hosting(&mut self, now: Duration) {
         let Self { lending: Lending { main, hosting, .. }, own_row, .. } = self;
-        let (demand, borrowed) = (&self.planning.demand, self.loans.debts.borrowed());
+        let demand = &self.planning.demand;
+        let borrowed = self.loans.debts.borrowed();
         let needs =
             Needs { local: &own_row.local, demand, claim: own_row.claim, borrowed, is_draining: own_row.draining };
         let before = (main.lent(), hosting.is_recalling());

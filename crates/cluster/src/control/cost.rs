@@ -83,10 +83,12 @@ impl Sizes {
     /// Roofline estimate for a dense transformer, which has about 12 × hidden² weights per layer.
     fn nominal(&self, tier: Tier) -> Speed {
         let Roofline { bytes_s, flop_s } = roofline(tier);
-        let (layers, query_bytes) = (f64::from(self.layers.max(1)), self.query_bytes as f64);
+        let layers = f64::from(self.layers.max(1));
+        let query_bytes = self.query_bytes as f64;
         let weights = 12.0 * layers * (query_bytes / 2.0 / layers).powi(2);
         let ns = |amount: f64, per_s: f64| (amount / per_s * 1e9) as f32;
-        let (fixed_ns, row_ns) = (ns(2.0 * weights, bytes_s), ns(2.0 * weights, flop_s));
+        let fixed_ns = ns(2.0 * weights, bytes_s);
+        let row_ns = ns(2.0 * weights, flop_s);
         let decode = PerfModel { fixed_ns, row_ns, key_ns: ns(self.token_bytes as f64, bytes_s) };
         Speed { tier, decode, prefill: PerfModel { key_ns: ns(2.0 * query_bytes, flop_s), ..decode } }
     }
@@ -147,8 +149,10 @@ pub struct Speed {
 impl Speed {
     /// An estimate for another kind of device.
     fn scaled_to(self, tier: Tier) -> Self {
-        let (from, to) = (roofline(self.tier), roofline(tier));
-        let (memory, compute) = ((from.bytes_s / to.bytes_s) as f32, (from.flop_s / to.flop_s) as f32);
+        let from = roofline(self.tier);
+        let to = roofline(tier);
+        let memory = (from.bytes_s / to.bytes_s) as f32;
+        let compute = (from.flop_s / to.flop_s) as f32;
         let scaled = |PerfModel { fixed_ns, row_ns, key_ns }, per_key: f32| PerfModel {
             fixed_ns: fixed_ns * memory,
             row_ns: row_ns * compute,
@@ -159,7 +163,8 @@ impl Speed {
 
     /// The speed of the device that attends to `pool`. What its owner has not measured yet is estimated from `self`.
     pub fn of_pool(self, pool: &PoolRow<'_>) -> Self {
-        let (Self { tier, decode, prefill }, row) = (self.scaled_to(pool.usage.tier), pool.owner);
+        let Self { tier, decode, prefill } = self.scaled_to(pool.usage.tier);
+        let row = pool.owner;
         let measured = match &row.host_tier {
             Some(host) if pool.id.is_host_tier() => host.key_ns.map(PerfModel::of_memory),
             _ => row.perf,
@@ -265,8 +270,8 @@ impl<'a> Prices<'a> {
             // An engine's steps may say little about long contexts, or may measure an indexer.
             _ => (decode.key_ns * ranks).max(scaled.unwrap_or(0.0)),
         };
-        let (decode, prefill) =
-            (PerfModel { key_ns, ..measured.decode }, PerfModel { key_ns: prefill.key_ns * ranks, ..measured.prefill });
+        let decode = PerfModel { key_ns, ..measured.decode };
+        let prefill = PerfModel { key_ns: prefill.key_ns * ranks, ..measured.prefill };
         Speed { decode, prefill, ..measured }
     }
 
@@ -336,7 +341,8 @@ impl<'a> Prices<'a> {
 
     /// What a step of `own` spends on the creditor `pool`, from query to partial.
     pub fn rates(&self, pool: InstanceId) -> Rates {
-        let (speed, (rtt_us, bytes_s)) = (self.speed(pool), self.lane(pool));
+        let speed = self.speed(pool);
+        let (rtt_us, bytes_s) = self.lane(pool);
         let latency_ns = |row: PoolRow<'_>| self.owner_speed(&row).latency_ns(&row, self.sizes.layers, rtt_us);
         let latency_ns = self.ledger.pool(pool).map_or(0.0, latency_ns);
         Rates {
@@ -349,7 +355,8 @@ impl<'a> Prices<'a> {
 
     /// The time that `steps` steps wait for the creditor `pool` to attend to `work`.
     pub fn remote_attention_ns(&self, pool: InstanceId, steps: f64, work: Work) -> f64 {
-        let (rates, work) = (self.rates(pool), work.selected(self.sizes.top_k));
+        let rates = self.rates(pool);
+        let work = work.selected(self.sizes.top_k);
         // No queries travel if the keys are gathered.
         let rows = if self.gathers() && !self.on_gpu(pool) && work.pairs == 0.0 { 0.0 } else { work.rows };
         steps * rates.step_ns + rows * rates.row_ns + work.keys * rates.key_ns + work.pairs * rates.pair_ns

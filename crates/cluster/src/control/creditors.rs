@@ -49,7 +49,8 @@ impl Creditors {
         if self.announced.get(&instance) != Some(&incarnation)
             && let Some(pool) = peers.gossip.ledger().pool(instance).filter(is_compatible)
         {
-            let (host, endpoints) = (pool.owner.profile.host, pool.addresses.to_vec());
+            let host = pool.owner.profile.host;
+            let endpoints = pool.addresses.to_vec();
             self.announced.insert(instance, incarnation);
             self.standings.forget(instance);
             self.update_surcharges(peers);

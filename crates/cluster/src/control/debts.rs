@@ -422,7 +422,8 @@ mod tests {
     #[test]
     fn avoided_creditor_is_not_used_even_after_a_refusal() {
         let lendable = [(1, 50), (2, 20), (3, 10)].map(|(i, n)| (InstanceId(i), lender(n, false))).into();
-        let (until, mut debts) = (Duration::from_secs(1), Debts::default());
+        let until = Duration::from_secs(1);
+        let mut debts = Debts::default();
         let loan_requests = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)], false).unwrap();
         assert_eq!(loan_requests.iter().map(|a| (a.creditor.0, a.blocks)).collect::<Vec<_>>(), [(2, 15)]);
         let (progress, loan_requests) = debts.refused(until, InstanceId(2), loan_requests[0].ticket, &lendable);

@@ -124,7 +124,8 @@ impl Guests {
     pub fn add(&mut self, owner: &KvPool, slabs: Slabs, epoch: u32) {
         let pool = Arc::new(slabs.pool(owner));
         pool.cache().reserve(pool.blocks(), OTHER_SHAPE).expect("a new pool is free");
-        let (loans_of, cuts) = (vec![0; pool.blocks() as usize], vec![None; slabs.count() as usize]);
+        let loans_of = vec![0; pool.blocks() as usize];
+        let cuts = vec![None; slabs.count() as usize];
         self.all.push(Guest {
             pool,
             epoch,
@@ -206,7 +207,8 @@ impl Guests {
     pub fn row(&self, guest: &Guest, owner: Owner<'_>, lend_cap: u32, tier: Tier) -> GuestRow {
         let total = guest.slabs.blocks_within(lend_cap);
         let left = guest.slabs.blocks_within(owner.limit.saturating_sub(self.committed() - guest.committed()));
-        let (free, lent) = (self.lendable(guest, owner), total - left + guest.lent);
+        let free = self.lendable(guest, owner);
+        let lent = total - left + guest.lent;
         let usage = TierRow { tier, total, free, cached: guest.pool.table().counts().cached, lent, lend_cap: total };
         GuestRow { shape: *guest.pool.shape(), usage, spare: guest.pool.obtainable() as u32 }
     }
@@ -270,7 +272,8 @@ impl Guests {
     /// Cuts up to `owner_blocks` for the cache of `shape`, of which `evicting` may hold the owner's cached KV.
     pub fn grow(&mut self, shape: &KvShape, owner_blocks: u32, evicting: u32, owner: Owner<'_>) {
         let index = self.position(shape);
-        let (size, candidates) = (self.all[index].slabs.size(), self.candidates(index, owner.pool, false));
+        let size = self.all[index].slabs.size();
+        let candidates = self.candidates(index, owner.pool, false);
         let empty = candidates.iter().filter(|(loss, _)| *loss == 0).count() as u32;
         let most = owner_blocks.min(owner.limit.saturating_sub(self.taken())) / size;
         self.cut(index, candidates, most.min(empty.max(evicting.div_ceil(size))), owner);
@@ -278,7 +281,9 @@ impl Guests {
 
     /// Cuts up to `wanted` of the `candidates`, and returns how many.
     fn cut(&mut self, index: usize, mut candidates: Vec<(u32, u32)>, wanted: u32, owner: Owner<'_>) -> u32 {
-        let (slabs, taken, mut budget) = (self.all[index].slabs, self.taken(), MAX_ERASED_BYTES);
+        let slabs = self.all[index].slabs;
+        let taken = self.taken();
+        let mut budget = MAX_ERASED_BYTES;
         candidates.sort_unstable_by_key(|&(loss, slab)| (loss, std::cmp::Reverse(slab)));
         let mut chosen: Vec<_> = candidates.into_iter().take(wanted as usize).map(|(_, slab)| slab).collect();
         for other in (0..self.all.len()).filter(|other| *other != index) {
@@ -316,7 +321,8 @@ impl Guests {
 
     /// Returns idle slabs to the owner, of `shape` or of any, until it has got `owner_blocks`. Returns how many it got.
     pub fn release(&mut self, shape: Option<&KvShape>, owner_blocks: u32, owner: &KvPool) -> u32 {
-        let (only, mut budget) = (shape.map(|shape| self.position(shape)), MAX_ERASED_BYTES);
+        let only = shape.map(|shape| self.position(shape));
+        let mut budget = MAX_ERASED_BYTES;
         self.release_where(|index| only.is_none_or(|only| only == index), owner_blocks, owner, &mut budget)
     }
 
@@ -342,8 +348,11 @@ impl Guests {
     /// placed a block without writing it would otherwise attend to the guest's KV.
     fn uncut(&mut self, index: usize, mut slabs: Vec<u32>, wanted: u32, owner: &KvPool, budget: &mut usize) -> u32 {
         let guest = &mut self.all[index];
-        let (geometry, pool) = (guest.slabs, guest.pool.clone());
-        let (mut cache, mut written, mut released) = (pool.cache(), Vec::new(), 0);
+        let geometry = guest.slabs;
+        let pool = guest.pool.clone();
+        let mut cache = pool.cache();
+        let mut written = Vec::new();
+        let mut released = 0;
         let is_free = |block| pool.table().entry(block).is_some_and(|entry| entry.state == State::Free);
         slabs.retain(|&slab| {
             // A transfer may be writing to a block that no loan references.

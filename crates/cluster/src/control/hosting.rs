@@ -116,9 +116,11 @@ fn share_cache(rmanager: &mut RManager, shapes: &[KvShape]) {
     let Some(own) = rmanager.pool().filter(|_| rmanager.guests().iter().next().is_some()) else { return };
     let sharing = rmanager.pools().filter(|pool| shapes.contains(pool.shape()) || !pool.cache().is_empty());
     let share = rmanager.lend_cap() / sharing.count().max(1) as u32;
-    let (mut below, mut above) = (Vec::new(), Vec::new());
+    let mut below = Vec::new();
+    let mut above = Vec::new();
     for guest in rmanager.guests().iter() {
-        let (shape, size) = (*guest.pool.shape(), guest.slabs().size());
+        let shape = *guest.pool.shape();
+        let size = guest.slabs().size();
         let is_full = guest.pool.table().counts().free <= guest.slabs().blocks_within(share) / GROWTH / 2;
         if guest.taken() + size <= share && shapes.contains(&shape) {
             below.push((shape, share - guest.taken(), if is_full { share.div_ceil(GROWTH) } else { 0 }));

@@ -81,7 +81,9 @@ impl Lending {
                 replies.push(match rmanager.reserve(now, debtor, request, blocks, &shape) {
                     Ok(grant) => {
                         peers.stats.granted += 1;
-                        let (loan, epoch, blocks) = (grant.loan, grant.epoch, grant.blocks);
+                        let loan = grant.loan;
+                        let epoch = grant.epoch;
+                        let blocks = grant.blocks;
                         Message::Granted { ticket, loan, epoch, lease_ms, blocks }
                     }
                     Err(reason) => {
@@ -136,7 +138,9 @@ impl Lending {
 fn note_lapsed(ended: &[Arc<LoanRecord>], peers: &mut Peers) {
     peers.stats.lapsed += ended.len() as u64;
     for record in ended {
-        let (debtor, loan, blocks) = (record.debtor, record.loan, record.blocks.len() as u32);
+        let debtor = record.debtor;
+        let loan = record.loan;
+        let blocks = record.blocks.len() as u32;
         peers.outputs.push_back(ControlAction::Note(Note::Lapsed { debtor, loan, blocks }));
     }
 }

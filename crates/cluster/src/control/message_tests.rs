@@ -12,7 +12,8 @@ use crate::control::row::*;
 use distkv_schedule::lendable::{Claim, Seniority};
 
 fn shape() -> impl Strategy<Value = KvShape> {
-    let (count, size) = (1u32..=4096, 1u32..=1024);
+    let count = 1u32..=4096;
+    let size = 1u32..=1024;
     let dtype = prop_oneof![Just(KvDtype::Bf16), Just(KvDtype::F16), Just(KvDtype::F32), Just(KvDtype::Fp8)];
     (count.clone(), size.clone(), size, count, dtype).prop_map(|(layers, kv_heads, head_dim, block_tokens, dtype)| {
         KvShape { layers, kv_heads, head_dim, block_tokens, dtype }
@@ -322,7 +323,8 @@ fn invalid_grants_and_shapes_are_rejected() {
 
 #[test]
 fn the_largest_digest_fits_in_a_datagram() {
-    let (last, stamp) = (InstanceId(u64::MAX), Stamp { incarnation: u32::MAX, version: u32::MAX });
+    let last = InstanceId(u64::MAX);
+    let stamp = Stamp { incarnation: u32::MAX, version: u32::MAX };
     let last = NodeId(last.0);
     let digest = Digest { from: last, until: Some(last), stamps: vec![(last, stamp); MAX_STAMPS], is_reply: true };
     let mut bytes = Vec::new();
@@ -362,8 +364,8 @@ proptest! {
 #[test]
 fn hints_outside_the_table_or_with_reversed_versions_are_rejected() {
     for (after, slot, valid) in [(1, SLOTS - 1, true), (1, SLOTS, false), (3, 0, false)] {
-        let (delta, mut bytes) =
-            (HintDelta { instance: InstanceId(1), after, version: 2, slots: vec![(slot as u16, 7)] }, Vec::new());
+        let delta = HintDelta { instance: InstanceId(1), after, version: 2, slots: vec![(slot as u16, 7)] };
+        let mut bytes = Vec::new();
         Packet::Hints(delta).encode(&mut bytes);
         assert_eq!(Packet::decode(&bytes).is_ok(), valid);
     }

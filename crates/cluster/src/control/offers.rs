@@ -58,7 +58,8 @@ fn requests(row: &Row) -> f64 {
 /// The terms on which `pool` lends `blocks` to the instance of `prices`. `usual` is the mean load of the engines
 /// that run the model of its owner.
 fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, owner_speed: Speed, blocks: usize, usual: Load) -> Offer {
-    let (owner, mut rates) = (pool.owner, prices.rates(pool.id));
+    let owner = pool.owner;
+    let mut rates = prices.rates(pool.id);
     // The tokens of this instance that have the size of some rBlocks of `row`.
     let tokens = |blocks: u32, row: &Row| {
         f64::from(blocks) * f64::from(row.shape.map_or(prices.sizes.block_tokens, |it| it.block_tokens))
@@ -73,7 +74,8 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, owner_speed: Speed, blocks: us
         users += requests(debtor);
     }
     // Routing sends the next requests to the replica with the least load, and a loan outlasts that.
-    let (load, mut own_users) = (Load::of(pool, owner_speed), 0.0);
+    let load = Load::of(pool, owner_speed);
+    let mut own_users = 0.0;
     if let Some(load) = load {
         own_users = load.requests.max(usual.requests) + POLICY.future_requests;
         rates.step_ns += (usual.wait_ns - load.wait_ns).max(0.0);
@@ -117,7 +119,8 @@ pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
     }
     let usual: BTreeMap<_, _> =
         loads.into_iter().map(|(group, loads)| (group, Load::mean(loads.into_iter()))).collect();
-    let (decode, prefill) = (prices.own_speed.decode, prices.own_speed.prefill);
+    let decode = prices.own_speed.decode;
+    let prefill = prices.own_speed.prefill;
     Market {
         own: Rates {
             step_ns: decode.fixed_ns.into(),

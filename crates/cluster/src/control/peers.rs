@@ -106,7 +106,8 @@ impl Peers {
 
     /// Tells this node's further seats all that it knows, because one of them is new.
     pub fn introduce_seat(&mut self) {
-        let (nodes, ledger) = (self.swim.up().values().chain([self.swim.me()]), self.gossip.ledger());
+        let nodes = self.swim.up().values().chain([self.swim.me()]);
+        let ledger = self.gossip.ledger();
         let nodes = nodes.map(|node| Relay::Change(Change::Up(node.clone())));
         let rows = ledger.rows().map(|row| Relay::Row(ledger.as_published(row).clone().into()));
         self.outputs.extend(nodes.chain(rows).map(ControlAction::Relay));
@@ -280,7 +281,8 @@ impl Peers {
     // ---- control connections ----------------------------------------------------------
 
     pub fn send_hello(&mut self, conn: u64) {
-        let (cluster, instance) = (self.config.cluster, self.config.instance);
+        let cluster = self.config.cluster;
+        let instance = self.config.instance;
         self.send(conn, &Message::Hello { cluster, instance });
     }
 

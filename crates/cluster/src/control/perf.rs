@@ -126,7 +126,8 @@ impl Fit {
     /// system is singular, for example if an input has always been zero.
     fn solve_set(&self, set: usize) -> Option<[f64; 3]> {
         let used = || (0..3).filter(|i| set >> i & 1 == 1);
-        let (mut a, mut b) = (self.xx, self.xy);
+        let mut a = self.xx;
+        let mut b = self.xy;
         used().for_each(|i| a[i][i] *= 1.0 + RIDGE);
         // Gauss-Jordan elimination. The matrix is positive definite, so it needs no pivoting.
         for pivot in used() {
@@ -225,7 +226,8 @@ mod tests {
             fit.step(rows, keys, if i % 100 == 50 { 1_000_000_000 } else { ns });
         }
         let got = fit.model().unwrap();
-        let (at, truth) = (got.step_ns(32.0, 64_000.0), TRUTH.step_ns(32.0, 64_000.0));
+        let at = got.step_ns(32.0, 64_000.0);
+        let truth = TRUTH.step_ns(32.0, 64_000.0);
         assert!((at - truth).abs() < 0.1 * truth, "{got:?}");
         let slower = PerfModel { key_ns: TRUTH.key_ns * 2.0, ..TRUTH };
         for _ in 0..3000 {

@@ -50,7 +50,8 @@ impl Pinning {
 
     /// The next missing blocks that the first creditor has not been asked for.
     pub fn next_batch(&mut self) -> Vec<(u32, BlockHash)> {
-        let (start, mut end) = (self.asked.end, self.asked.end);
+        let start = self.asked.end;
+        let mut end = self.asked.end;
         let missing = (start..self.wanted.len()).filter(|at| !self.pinned[*at]).take(MAX_PINS);
         let part = missing.inspect(|at| end = at + 1).map(|at| self.wanted[at]).collect();
         self.asked = start..end;

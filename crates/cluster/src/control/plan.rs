@@ -187,7 +187,8 @@ impl<'a> Planner<'a> {
     }
 
     fn review(&mut self, creditor: &Offer) {
-        let (from, blocks) = (Some(creditor.pool), self.borrowed(creditor.pool));
+        let from = Some(creditor.pool);
+        let blocks = self.borrowed(creditor.pool);
         let home = [self.room, self.home_capacity()].map(|most| (None, blocks.min(most)));
         let places = home.into_iter().chain(self.creditors_for(blocks, creditor.pool));
         let quotes = places.filter_map(|(to, most)| self.forecast.best_quote(from, to, most));
@@ -253,7 +254,8 @@ impl<'a> Planner<'a> {
             None => sources.sort_by_key(|&(count, request)| (Reverse(count), request)),
             Some(_) => sources.sort_unstable(),
         }
-        let (place, mut left) = (|pool: Option<InstanceId>| pool.map_or(Place::Home, Place::At), blocks);
+        let place = |pool: Option<InstanceId>| pool.map_or(Place::Home, Place::At);
+        let mut left = blocks;
         for (count, request) in sources.into_iter().take(MAX_MOVES - self.moves.len()) {
             let count @ 1.. = count.min(u32::try_from(left).unwrap_or(u32::MAX)) else { break };
             let held = self.requests.get_mut(&request).expect("moves are planned for running requests");

@@ -49,7 +49,8 @@ impl Planning {
         peers: &mut Peers,
     ) {
         self.refused.retain(|_, until| *until > now);
-        let (mut market, mut unfilled) = (creditors.view(peers, lending).market(), debts.by_creditor());
+        let mut market = creditors.view(peers, lending).market();
+        let mut unfilled = debts.by_creditor();
         for (creditor, placed) in demand.running.iter().flat_map(|held| &held.remote) {
             unfilled.entry(*creditor).and_modify(|blocks| *blocks = blocks.saturating_sub(*placed));
         }

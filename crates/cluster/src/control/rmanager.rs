@@ -153,7 +153,9 @@ impl RManager {
 
     pub fn usage(&self, tier: Tier) -> TierRow {
         let counts = self.pool().map(|pool| pool.table().counts()).unwrap_or_default();
-        let (total, free, lent) = (counts.total, self.free(), self.lent());
+        let total = counts.total;
+        let free = self.free();
+        let lent = self.lent();
         let cached = (counts.cached + self.withheld() - lent).min(free);
         TierRow { tier, total, free, cached, lent, lend_cap: self.limit_for(total) }
     }
@@ -214,7 +216,8 @@ impl RManager {
         let own = self.divide(shape)?;
         if self.shape() != Some(*shape) {
             let guest = self.guest(shape).ok_or(Refusal::Shape)?;
-            let (found, owner) = ((guest.pool.clone(), guest.epoch), self.owner(&own));
+            let found = (guest.pool.clone(), guest.epoch);
+            let owner = self.owner(&own);
             if blocks > guest.slabs().blocks_within(owner.limit).saturating_sub(guest.lent()) {
                 return Err(Refusal::LendCap);
             }
@@ -249,7 +252,8 @@ impl RManager {
         let (pool, epoch) = self.guest(shape).map(|guest| (guest.pool.clone(), guest.epoch)).or_else(own)?;
         let loan = self.next_loan_id().ok()?;
         let mut allowed = self.lend_cap().saturating_sub(self.withheld());
-        let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut pinned_at = Vec::new();
         let mut cache = pool.cache();
         for (index, hash) in wanted.iter().filter(|(index, _)| *index < u32::MAX / shape.block_tokens) {
             let Some(block) = cache.get(hash) else { continue };
@@ -340,8 +344,8 @@ impl RManager {
         let keep = blocks as usize;
         if (1..lent.record.blocks.len()).contains(&keep) {
             let before = lent.record.clone();
-            let (blocks, pinned_at) =
-                (before.blocks[..keep].to_vec(), before.pinned_at.iter().copied().take(keep).collect());
+            let blocks = before.blocks[..keep].to_vec();
+            let pinned_at = before.pinned_at.iter().copied().take(keep).collect();
             lent.record = Arc::new(LoanRecord { blocks, pinned_at, pool: before.pool.clone(), ..*before });
             // Attention threads must see the shorter loan before the released blocks can be reused.
             self.shared.replace(lent.record.clone());

@@ -414,7 +414,8 @@ impl Row {
             lent: self.lent(),
             lend_cap: self.lend_cap(),
         };
-        let (draining, addresses) = (self.service == Service::Draining, &self.profile.creditor);
+        let draining = self.service == Service::Draining;
+        let addresses = &self.profile.creditor;
         PoolRow { id: self.instance, owner: self, usage, draining, debts: &self.debts, addresses }
     }
 

@@ -37,7 +37,9 @@ struct Received(#[serde(with = "Row")] Row, Option<OptionalFields>);
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let OtherModels { guests, is_isolated, is_recalling, .. } = self.others.clone();
-        let (updates, is_unloading, residency) = (self.updates, self.is_unloading, self.residency.clone());
+        let updates = self.updates;
+        let is_unloading = self.is_unloading;
+        let residency = self.residency.clone();
         let fields = OptionalFields {
             updates,
             is_unloading,

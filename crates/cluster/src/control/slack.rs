@@ -78,11 +78,14 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
         ..Lendable::default()
     };
     let mut contention = Contention { lent: view.lending.main.lent() as usize, ..Contention::default() };
-    let (mut requests, mut engines) = (own_row.local.running + own_row.local.waiting, 1);
+    let mut requests = own_row.local.running + own_row.local.waiting;
+    let mut engines = 1;
     for pool in view.reachable_creditors() {
         let last_resort = pool.as_last_resort().filter(|_| debts.owes(pool.id));
         let pool = last_resort.unwrap_or(pool);
-        let (row, free, cap) = (pool.owner, pool.lendable(&shape) as usize, pool.capacity(&shape) as usize);
+        let row = pool.owner;
+        let free = pool.lendable(&shape) as usize;
+        let cap = pool.capacity(&shape) as usize;
         slack.cap += cap;
         if last_resort.is_some() {
             slack.away = slack.away.saturating_sub(cap);
@@ -141,7 +144,8 @@ fn avoided(view: CreditorsView<'_>, shape: &KvShape) -> Vec<Avoided> {
 
 /// The rBlocks of `row` if its pools are being drained, or if its node is between two instances.
 fn away(view: CreditorsView<'_>, row: &Row, shape: &KvShape) -> usize {
-    let (config, ledger) = (&view.peers.config, view.peers.gossip.ledger());
+    let config = &view.peers.config;
+    let ledger = view.peers.gossip.ledger();
     let Some(own) = ledger.get(config.instance).filter(|_| !planted(Bug::AwayIsLacking)) else { return 0 };
     // An instance that has only its weights does not stand for its node's memory.
     let has_memory = row.pools().any(|pool| pool.usage.lend_cap > 0);

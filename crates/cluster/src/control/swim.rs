@@ -517,7 +517,8 @@ mod tests {
     fn restarted_process_replaces_its_predecessor() {
         let mut world = World::new(4);
         world.run(ms(2000));
-        let (old, seed) = (world.members[3].me().clone(), world.members[0].me().address);
+        let old = world.members[3].me().clone();
+        let seed = world.members[0].me().address;
         world.members[3] = Swim::new(Member { node: NodeId(99), ..old.clone() }, ms(1000), 9);
         let now = world.now;
         world.members[3].announce(now, seed);

@@ -78,7 +78,8 @@ impl DecisionEntry {
             Place::At(instance) => instance.to_string(),
         };
         let Move { request, blocks, from, to, why } = planned;
-        let (from, to) = (place(*from), place(*to));
+        let from = place(*from);
+        let to = place(*to);
         let saves = |delay: &f64| format!("predicted to save {:.2} s, summed over all requests", delay / 1e9);
         let (why, because) = match why {
             Reason::Saves(delay) => ("throughput", saves(delay)),
@@ -227,12 +228,16 @@ fn creditor_entries(
     debts: &Debts,
     planning: &Planning,
 ) -> Vec<CreditorEntry> {
-    let (market, borrowed, demand) = (creditors.market(), debts.by_creditor(), &planning.demand);
-    let (forecast, keys) = (Forecast::new(&market, demand), demand.running.iter().map(|held| f64::from(held.tokens)));
-    let (keys, ms) = (keys.sum(), |ns: f64| (ns / 1e3).round() / 1e3);
+    let market = creditors.market();
+    let borrowed = debts.by_creditor();
+    let demand = &planning.demand;
+    let forecast = Forecast::new(&market, demand);
+    let keys = demand.running.iter().map(|held| f64::from(held.tokens));
+    let keys = keys.sum();
+    let ms = |ns: f64| (ns / 1e3).round() / 1e3;
     let entry = |offer: &Offer| {
-        let (standing, blocks) =
-            (creditors.creditors.standings.get(offer.pool), borrowed.get(&offer.pool).copied().unwrap_or(0));
+        let standing = creditors.creditors.standings.get(offer.pool);
+        let blocks = borrowed.get(&offer.pool).copied().unwrap_or(0);
         let share = Some(forecast.share(offer.pool)).filter(|share| blocks > 0 && share.rows > 0.0);
         let most = |share: Share| market.top_k.map_or(share.keys, |top_k| share.keys.min(top_k as f64 * share.rows));
         let (rows, attended) = share.map_or((1.0, market.block_tokens as f64), |share| (share.rows, most(share)));

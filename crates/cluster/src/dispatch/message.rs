@@ -161,7 +161,8 @@ impl OfferRefusal {
             residency::Refusal::Needed => Self::Needed,
             residency::Refusal::Full => Self::LoadQueueFull,
             residency::Refusal::Unresponsive(model) => {
-                let (name, seconds) = (name(model), residency::OPEN_PATIENCE.as_secs());
+                let name = name(model);
+                let seconds = residency::OPEN_PATIENCE.as_secs();
                 Self::LoadFailed(format!(
                     "cannot load `{name}`: opening its files has made no progress for {seconds} s"
                 ))

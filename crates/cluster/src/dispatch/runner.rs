@@ -99,7 +99,8 @@ impl<R, D> Runner<R, D> {
         match message {
             IngressMessage::Offer(offer) if self.runs.contains_key(&offer.id) => self.close("an offer was repeated"),
             IngressMessage::Offer(offer) => {
-                let (position, RequestOffer { max_tokens, can_return, .. }) = (offer.resume.len() as u32, &*offer);
+                let position = offer.resume.len() as u32;
+                let RequestOffer { max_tokens, can_return, .. } = &*offer;
                 let run = Run { position, max_tokens: *max_tokens, has_started: false, can_return: *can_return };
                 self.runs.insert(offer.id, run);
                 self.actions.push_back(RunnerAction::Start(offer));

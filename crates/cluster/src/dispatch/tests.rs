@@ -95,7 +95,10 @@ fn offer_id(attempt: u32) -> OfferId {
 }
 
 fn new_offer() -> RequestOffer<Text> {
-    let (id, model, age, resume) = (offer_id(1), ModelId([0; 6]), Duration::ZERO, Vec::new());
+    let id = offer_id(1);
+    let model = ModelId([0; 6]);
+    let age = Duration::ZERO;
+    let resume = Vec::new();
     RequestOffer {
         id,
         model,
@@ -130,11 +133,12 @@ impl Ingress {
     }
 
     fn with(tenant: u64, row_of_b: Row, weights_of_b: Option<u8>) -> Self {
-        let (directory, mut ledger) = (Directory::new(NodeId(0).first_instance()), Ledger::default());
+        let directory = Directory::new(NodeId(0).first_instance());
+        let mut ledger = Ledger::default();
         [row(A.0), row_of_b].into_iter().for_each(|row| assert!(ledger.merge(row)));
         directory.set_ledger(ledger);
-        let (dispatcher, nodes) =
-            (Dispatcher::new(directory), Nodes { holders: vec![(A, Some(1))], ..Nodes::default() });
+        let dispatcher = Dispatcher::new(directory);
+        let nodes = Nodes { holders: vec![(A, Some(1))], ..Nodes::default() };
         let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
         let job = DispatchJob {
             request: Text,
@@ -181,7 +185,8 @@ impl Ingress {
         attempt: u32,
         replies: impl IntoIterator<Item = OfferReply<()>>,
     ) -> Vec<DispatchAction<Text>> {
-        let (idle, waiting) = (Load::of(&row(node.0)), self.queues.get(&node).copied().unwrap_or(0));
+        let idle = Load::of(&row(node.0));
+        let waiting = self.queues.get(&node).copied().unwrap_or(0);
         let load = if waiting > 0 { Load { running: 5, waiting, free: 0, ..idle } } else { idle };
         let status = Some(Box::new(Status { instances: vec![(node.first_instance(), load)], residency: None }));
         let replies = replies.into_iter().map(|reply| (offer_id(attempt), reply)).collect();
@@ -190,7 +195,8 @@ impl Ingress {
 
     /// Stops at the first timeout that has actions.
     fn wait(&mut self, time: Duration) -> Vec<DispatchAction<Text>> {
-        let (end, mut actions) = (self.now + time, Vec::new());
+        let end = self.now + time;
+        let mut actions = Vec::new();
         while let Some(due) = self.dispatcher.poll_timeout().filter(|due| *due <= end && actions.is_empty()) {
             self.now = self.now.max(due);
             actions = self.feed(DispatchEvent::Timeout);
@@ -325,7 +331,8 @@ fn a_slow_clients_request_holds_no_runner_until_the_client_has_read() {
 
 #[test]
 fn a_full_queue_is_reported_only_if_every_node_has_one() {
-    let (mut ingress, full) = (Ingress::new(Some(1)), OfferRefusal::Engine(Rejected::Overloaded { waiting: 9 }));
+    let mut ingress = Ingress::new(Some(1));
+    let full = OfferRefusal::Engine(Rejected::Overloaded { waiting: 9 });
     assert_eq!(offers(ingress.reply(A, 1, [OfferReply::Refused(full.clone())]))[0].0, B);
     let actions = ingress.reply(B, 2, [OfferReply::Refused(OfferRefusal::Unauthorized)]);
     assert_eq!(actions.last(), Some(&DispatchAction::Fail(ID, DispatchFailure::Refused(full))));
@@ -345,7 +352,8 @@ fn a_request_that_waits_for_a_load_moves_to_a_node_that_was_full() {
 
 #[test]
 fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_forth_forever() {
-    let (mut ingress, mut node) = (Ingress::new(Some(1)), A);
+    let mut ingress = Ingress::new(Some(1));
+    let mut node = A;
     for attempt in 1..20 {
         let actions = ingress.reply(node, attempt, [OfferReply::Waiting, OfferReply::Refused(OfferRefusal::Asleep)]);
         if actions.last() == Some(&DispatchAction::Fail(ID, DispatchFailure::Refused(OfferRefusal::Asleep))) {
@@ -358,7 +366,8 @@ fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_for
 
 #[test]
 fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
-    let (mut ingress, own) = (Ingress::new(Some(1)), NodeId(0));
+    let mut ingress = Ingress::new(Some(1));
+    let own = NodeId(0);
     ingress.nodes.holders = vec![(own, Some(1))];
     assert_eq!(offers(ingress.reply(A, 1, [OfferReply::Refused(OfferRefusal::Asleep)]))[0].0, own);
     ingress.nodes.holders.push((B, Some(1)));
@@ -370,8 +379,8 @@ fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
 
 #[test]
 fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete() {
-    let (mut ingress, away) =
-        (Ingress::running(Some(1), &[5]), || OfferRefusal::Engine(Rejected::MemoryAway("away".into())));
+    let mut ingress = Ingress::running(Some(1), &[5]);
+    let away = || OfferRefusal::Engine(Rejected::MemoryAway("away".into()));
     ingress.nodes.holders.pop();
     let failed =
         OfferReply::Output { position: 1, output: RunnerOutput::Failed(RequestError::MemoryAway("away".into())) };
@@ -390,10 +399,12 @@ fn a_request_waits_for_memory_that_is_away_and_never_ends_as_if_it_were_complete
 /// An engine accepts a prompt by its length, and only its scheduler counts the windows of an image.
 #[test]
 fn nodes_that_accept_a_request_and_then_miss_memory_get_it_once_per_retry() {
-    let (mut ingress, away) = (Ingress::new(Some(1)), || RequestError::MemoryAway("away".into()));
+    let mut ingress = Ingress::new(Some(1));
+    let away = || RequestError::MemoryAway("away".into());
     // The first tick is due at once.
     ingress.wait(Duration::ZERO);
-    let (mut offered, mut asked) = ((A, 1), BTreeMap::new());
+    let mut offered = (A, 1);
+    let mut asked = BTreeMap::new();
     let actions = loop {
         assert_ne!(asked.insert(offered.0, ingress.now), Some(ingress.now), "it has come back without a pause");
         let failed = OfferReply::Output { position: 0, output: RunnerOutput::Failed(away()) };
@@ -556,7 +567,9 @@ fn a_runner_that_shuts_down_keeps_the_requests_that_their_ingress_cannot_run() {
 
 #[test]
 fn a_runner_withdraws_a_request_that_has_started_only_by_force() {
-    let (mut runner, now, id) = (Runner::<Text, ()>::new(Duration::ZERO, false), Duration::ZERO, offer_id(1));
+    let mut runner = Runner::<Text, ()>::new(Duration::ZERO, false);
+    let now = Duration::ZERO;
+    let id = offer_id(1);
     let offer = RequestOffer { resume: vec![5], ..new_offer() };
     runner.handle_message(now, IngressMessage::Offer(offer.clone().into()));
     assert_eq!(runner.poll_action(), Some(RunnerAction::Start(offer.into())));

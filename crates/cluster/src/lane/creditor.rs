@@ -39,8 +39,10 @@ impl LoanGuard {
     /// True if the debtor that connected with `hello` may write `len` bytes at `offset` of the pool.
     pub fn admits(&self, hello: &[u8], offset: u64, len: u64) -> bool {
         let Ok((debtor, _)) = LaneHello::decode_debtor(hello) else { return false };
-        let (layer_bytes, stride) = (self.pool.shape().layer_bytes() as u64, self.pool.layer_stride() as u64);
-        let (first, last) = (offset % stride / layer_bytes, (offset % stride + len.max(1) - 1) / layer_bytes);
+        let layer_bytes = self.pool.shape().layer_bytes() as u64;
+        let stride = self.pool.layer_stride() as u64;
+        let first = offset % stride / layer_bytes;
+        let last = (offset % stride + len.max(1) - 1) / layer_bytes;
         // A write must not extend from one layer of the pool into the next.
         let is_in_layer = last < u64::from(self.pool.blocks()) && offset / stride < u64::from(self.pool.shape().layers);
         let is_reserved = |block| self.loans.writer(&self.pool, block as u32) == Some(debtor) || planted(Bug::Lease);
@@ -168,14 +170,16 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         let hello = LaneHello::decode(hello).map_err(|error| NoLane::Refused(error.into()))?;
         let pool = self.loans.guest(&hello.instance_shape()).or_else(|| self.loans.current());
         let pool = pool.ok_or(NoLane::Refused(Refusal::NoPool))?;
-        let (debtor, creditor) = (hello.instance_shape(), self.loans.instance_shape(&pool));
+        let debtor = hello.instance_shape();
+        let creditor = self.loans.instance_shape(&pool);
         if debtor != creditor {
             return Err(NoLane::Refused(Refusal::Shape { debtor, creditor }));
         }
         if hello.top_k.is_some() && pool.by_token().is_none() {
             return Err(NoLane::Refused(Refusal::Violation("sparse attention in a pool with too many tokens")));
         }
-        let (wanted, ranks) = (hello.pool_layers(), self.loans.ranks());
+        let wanted = hello.pool_layers();
+        let ranks = self.loans.ranks();
         let holds = |layers: &Range<u32>| layers.start <= wanted.start && wanted.end <= layers.end;
         let own = ranks.map_or(0..creditor.layers, |ranks| ranks.own.clone());
         if holds(&own) {
@@ -340,7 +344,9 @@ impl<L> Lane<L> {
             if ready.selected.is_some() {
                 ready.runs[first..].sort_by_key(|run| run.position);
             }
-            let (row, run, runs) = (ready.rows as u32, first as u32, (ready.runs.len() - first) as u32);
+            let row = ready.rows as u32;
+            let run = first as u32;
+            let runs = (ready.runs.len() - first) as u32;
             ready.seqs.push(AttnSeq { row, rows: entry.rows, position: entry.position, run, runs });
             ready.views.extend(&entry.loans);
             ready.rows += entry.rows as usize;
@@ -366,7 +372,8 @@ impl<L> Lane<L> {
         let record = self.check_loan(loan, Some(epoch))?;
         // Pinned blocks are complete from the start, so they are listed when a plan first names their loan.
         if let Some(record) = record.filter(|record| !record.pinned_at.is_empty()) {
-            let (hello, per_block) = (&self.hello, self.hello.instance_shape().block_tokens);
+            let hello = &self.hello;
+            let per_block = self.hello.instance_shape().block_tokens;
             let run = |(block, index): (&BlockRef, &u32)| KvRun {
                 block: block.index,
                 position: hello.first_position(index * per_block),
@@ -437,12 +444,15 @@ impl<L> Lane<L> {
 
     /// Makes written blocks visible to attention, and enters them in the prefix cache. Returns how many.
     fn place(&mut self, placements: &[Placement]) -> Result<u64, Refusal> {
-        let (tokens, mut count, mut parts) = (self.hello.shape.block_tokens, 0, Vec::new());
+        let tokens = self.hello.shape.block_tokens;
+        let mut count = 0;
+        let mut parts = Vec::new();
         self.forget_ended_loans();
         for &Placement { loan, block, position, name } in placements {
             // The loan may have ended without the debtor's knowledge. Nobody will attend to the block.
             let Ok(record) = self.check_loan(loan, None) else { continue };
-            let (position, runs) = (self.hello.first_position(position), self.placed.entry(loan).or_default());
+            let position = self.hello.first_position(position);
+            let runs = self.placed.entry(loan).or_default();
             let is_next = record.is_some_and(|it| it.blocks.get(runs.len()).is_some_and(|next| next.index == block));
             let is_whole = |(stored_under, layers): (LoanId, BTreeSet<u32>)| {
                 stored_under == loan && layers.len() == self.hello.shape.layers as usize

@@ -322,7 +322,8 @@ impl<L> Debtor<L> {
     /// Handles an untrusted message from a creditor.
     pub fn handle_message(&mut self, now: Duration, creditor: InstanceId, bytes: &[u8]) {
         let Some(lane) = self.lanes.get_mut(&creditor) else { return };
-        let (is_opening, has_device_path) = (!lane.is_open(), lane.exports.device.is_some());
+        let is_opening = !lane.is_open();
+        let has_device_path = lane.exports.device.is_some();
         match LaneMessage::decode(bytes) {
             Ok(LaneMessage::Accept(accept)) if is_opening || planted(Bug::Epoch) => {
                 (lane.exports, lane.opening_since) = (Exports::new(accept), None);

@@ -39,7 +39,8 @@ pub struct Exports {
 impl Exports {
     pub(super) fn new(accept: Accept) -> Self {
         let Accept { query_key, pool_key, blocks, ring_slots, device_key, first_layer } = accept;
-        let (device, ring) = (device_key.map(Into::into), StagingRing::new(ring_slots));
+        let device = device_key.map(Into::into);
+        let ring = StagingRing::new(ring_slots);
         Self { queries: query_key.into(), pool: pool_key.into(), device, blocks, first_layer, ring }
     }
 
@@ -214,11 +215,13 @@ impl<L> Lane<L> {
     /// never overwrites one whose transmission may not have finished.
     pub fn post(&mut self, layer: u32, posted_ns: u64) -> Post<'_, L> {
         assert_eq!(self.planned, Some(self.index()), "a query follows its plan");
-        let (step, peer_mapped) = (self.step, self.is_peer_mapped());
+        let step = self.step;
+        let peer_mapped = self.is_peer_mapped();
         let half = &mut self.halves[self.index()];
         half.slot = self.selected.unwrap_or((layer as usize % SLOTS) as u8);
         half.query = Some(InFlight { step, layer, posted_ns });
-        let (rows, gathers) = (half.row_count, half.gathers == Some(true));
+        let rows = half.row_count;
+        let gathers = half.gathers == Some(true);
         let header = SlotHeader { step, layer, rows, peer_mapped, gathers, received_ns: 0, replied_ns: 0 };
         Post { link: &mut self.link, key: &self.exports.queries, slot: half.slot, header }
     }
@@ -287,7 +290,8 @@ impl<L> Lane<L> {
     /// See [`SlotHeader::peer_mapped`].
     pub fn is_peer_mapped(&self) -> bool {
         let [first, second] = &self.halves;
-        let (rows, sequences) = (first.row_count + second.row_count, first.entries.len() + second.entries.len());
+        let rows = first.row_count + second.row_count;
+        let sequences = first.entries.len() + second.entries.len();
         match self.mapped_in_step {
             Some(Joins::Always) => true,
             Some(Joins::Prompts) => u64::from(rows) >= MANY_QUERIES * sequences as u64,

@@ -91,7 +91,9 @@ impl LaneHello {
             kv: kv as u32,
             window,
         };
-        let (layers, device_key, part) = (layers.iter().map(keys).collect(), None, None);
+        let layers = layers.iter().map(keys).collect();
+        let device_key = None;
+        let part = None;
         Self {
             debtor,
             shape,

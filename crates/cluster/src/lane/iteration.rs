@@ -69,7 +69,9 @@ pub struct Failure {
 impl Failure {
     /// The controller's input, unless the debtor itself has ended the lane.
     pub fn input(&self) -> Option<Input<'static>> {
-        let (creditor, reason, is_final) = (self.creditor, self.reason.to_string(), self.out_of_reach);
+        let creditor = self.creditor;
+        let reason = self.reason.to_string();
+        let is_final = self.out_of_reach;
         (self.reason != LaneError::Aborted).then_some(Input::CreditorFailed { creditor, reason, is_final })
     }
 }

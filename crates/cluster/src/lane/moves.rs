@@ -42,7 +42,8 @@ impl Moves {
     /// Applies the finished transfers and requests more blocks. Returns how many blocks have arrived.
     pub fn advance(&mut self, debtor: InstanceId, scheduler: &mut Scheduler) -> usize {
         // A loan shrinks from its end, so a creditor's transfers take effect in the order in which they started.
-        let (mut arrived, mut blocked) = (0, Vec::new());
+        let mut arrived = 0;
+        let mut blocked = Vec::new();
         self.in_flight.retain(|InFlight { creditor, tickets, found }| {
             let Some(found) = found.as_ref().filter(|_| !blocked.contains(creditor)) else {
                 blocked.push(*creditor);
@@ -58,7 +59,8 @@ impl Moves {
         let fetches =
             scheduler.poll_fetches(|from| MAX_IN_FLIGHT - in_flight(from).map(|it| it.tickets.len()).sum::<usize>());
         for fetches in fetches.chunk_by(|a, b| (a.creditor, a.loan) == (b.creditor, b.loan)) {
-            let (first, blocks) = (fetches[0], fetches.iter().map(|fetch| fetch.block).collect());
+            let first = fetches[0];
+            let blocks = fetches.iter().map(|fetch| fetch.block).collect();
             let from = Lent { creditor: first.creditor, debtor, loan: first.loan, epoch: first.epoch, blocks };
             let to = Destination::Home(fetches.iter().map(|fetch| fetch.local).collect());
             self.new.push((first.ticket, Move { from, to }));

@@ -109,7 +109,8 @@ mod tests {
     fn a_path_that_failed_comes_after_those_that_did_not_until_it_is_forgotten() {
         let names = ["shm", "verbs", "tcp"];
         let addresses = ["tcp://a:1", "verbs://a:2"].map(|a| Address(a.into()));
-        let (one, other) = (InstanceId(1), InstanceId(2));
+        let one = InstanceId(1);
+        let other = InstanceId(2);
         let mut paths = Paths::default();
         let start = Duration::from_secs(5);
         let taken = |paths: &Paths, creditor, now| paths.choose(creditor, &names, &addresses, now).map(|found| found.0);
@@ -132,7 +133,8 @@ mod tests {
     fn a_path_that_is_measured_to_be_clearly_faster_is_taken() {
         let names = ["shm", "verbs", "tcp"];
         let addresses = ["shm://a", "verbs://a:2", "tcp://a:1"].map(|a| Address(a.into()));
-        let (one, start) = (InstanceId(1), Duration::from_secs(5));
+        let one = InstanceId(1);
+        let start = Duration::from_secs(5);
         let mut paths = Paths::default();
         let taken = |paths: &Paths| paths.choose(one, &names, &addresses, start).map(|found| found.0);
         paths.set_round_trip(one, 2, Some(Duration::from_micros(10)));
@@ -148,7 +150,9 @@ mod tests {
 
     #[test]
     fn a_transport_whose_probe_has_failed_is_the_last_resort() {
-        let (mut paths, one, names) = (Paths::default(), InstanceId(1), ["verbs", "tcp"]);
+        let mut paths = Paths::default();
+        let one = InstanceId(1);
+        let names = ["verbs", "tcp"];
         let addresses = names.map(|name| Address(format!("{name}://a")));
         let taken = |paths: &Paths| paths.choose(one, &names, &addresses, Duration::ZERO).unwrap().0;
         paths.set_round_trip(one, 0, None);

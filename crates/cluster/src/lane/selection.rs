@@ -51,7 +51,9 @@ impl HeldSelection {
 
     /// The encoded messages, for the plan with the number `step`.
     pub(super) fn messages(&self, step: u64) -> Vec<Vec<u8>> {
-        let (mut messages, mut rows, mut first_key) = (Vec::new(), Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut rows = Vec::new();
+        let mut first_key = 0;
         for (index, keys) in self.rows().enumerate() {
             let gap = |next: &mut u32, position: &u32| Some(position - std::mem::replace(next, position + 1));
             rows.push(self.positions[keys.clone()].iter().scan(0, gap).collect());
@@ -59,7 +61,8 @@ impl HeldSelection {
                 || rows.len() == MAX_SELECTED_ROWS
                 || index + 1 == self.ends.len()
             {
-                let (first_row, gaps) = ((index + 1 - rows.len()) as u32, std::mem::take(&mut rows));
+                let first_row = (index + 1 - rows.len()) as u32;
+                let gaps = std::mem::take(&mut rows);
                 messages.push(LaneMessage::Select(SelectedRows { step, first_row, gaps }).encode());
                 first_key = keys.end;
             }
@@ -129,7 +132,8 @@ mod tests {
 
     #[test]
     fn a_large_selection_is_split_between_rows() {
-        let (mut selection, all) = (HeldSelection::default(), 0..4096);
+        let mut selection = HeldSelection::default();
+        let all = 0..4096;
         (0..20).for_each(|_| selection.add_row(0..2048, std::slice::from_ref(&all)));
         let rows = |bytes: &Vec<u8>| match LaneMessage::decode(bytes) {
             Ok(LaneMessage::Select(rows)) => (rows.first_row, rows.gaps.len()),

@@ -367,7 +367,8 @@ fn a_lane_that_does_not_open_is_tried_over_the_next_transport_then_lost() {
 fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     let mut debtor = debtor(&["verbs", "tcp"]);
     let addresses = ["tcp://a", "verbs://a"].map(|address| Address(address.into()));
-    let (start, later) = (at(0), at(100_000));
+    let start = at(0);
+    let later = at(100_000);
     debtor.open(start, CREDITOR, &addresses, false);
     assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 0, .. })));
     debtor.handle_dialed(start, CREDITOR, Err(LaneError::io("no port is up")));
@@ -419,8 +420,8 @@ fn a_short_plan_cannot_expand_to_unbounded_memory() {
     let mut manager = RManager::new(PoolSource::Pool(Arc::new(KvPool::new(SHAPE, 512).unwrap())), 1.0, DEADLINE);
     let mut creditor = Creditor::new(manager.lent_pool().clone());
     creditor.open(0, creditor.check_hello(&hello(DEBTOR)).unwrap(), ());
-    let (Grant { loan, .. }, lane) =
-        (manager.reserve(at(0), DEBTOR, 7, 512, &SHAPE).unwrap(), creditor.lane(0).unwrap());
+    let Grant { loan, .. } = manager.reserve(at(0), DEBTOR, 7, 512, &SHAPE).unwrap();
+    let lane = creditor.lane(0).unwrap();
     let record = manager.lent_pool().loan(loan).unwrap();
     let name = BlockName::from_bytes([7; BlockName::BYTES]);
     let placements =
@@ -438,7 +439,8 @@ fn a_debtor_with_a_staging_ring_places_only_what_it_has_stored_in_every_layer() 
     for layers in [&[][..], &[0, 2], &[1, 1, 1], &[0, 1, 2]] {
         let mut rig = Rig::new();
         let grant = rig.manager.reserve(at(0), DEBTOR, 7, 1, &SHAPE).unwrap();
-        let (block, lane) = (grant.blocks[0].start, rig.creditor.lane(0).unwrap());
+        let block = grant.blocks[0].start;
+        let lane = rig.creditor.lane(0).unwrap();
         lane.require_stores();
         for &layer in layers {
             let store = LaneMessage::Store(super::wire::Store { layer, first_slot: 0, blocks: vec![block] });

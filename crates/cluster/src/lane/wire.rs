@@ -249,7 +249,11 @@ impl SlotHeader {
         let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let long = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         ensure(word(0) == Self::MAGIC, "a mailbox slot has no valid header")?;
-        let (layer, step, rows, peer_mapped, gathers) = (word(4), long(8), word(16), bytes[20] != 0, bytes[21] != 0);
+        let layer = word(4);
+        let step = long(8);
+        let rows = word(16);
+        let peer_mapped = bytes[20] != 0;
+        let gathers = bytes[21] != 0;
         Ok(Self { step, layer, rows, peer_mapped, gathers, received_ns: long(24), replied_ns: long(32) })
     }
 }

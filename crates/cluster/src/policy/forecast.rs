@@ -159,11 +159,13 @@ impl<'a> Forecast<'a> {
 
     /// The first `shared` blocks are computed on `instance` for other requests. A prefill there delays `batch` requests.
     fn prefix(&self, instance: InstanceId, shared: usize, batch: f64) -> Prefix {
-        let (prices, speed) = (&self.prices, self.prices.speed(instance));
+        let prices = &self.prices;
+        let speed = self.prices.speed(instance);
         let named_tokens = self.spans.last().map_or(0, |(_, span)| span.tokens.end);
         let mut prefix = Prefix { work: Work::prefill(named_tokens..self.demand.context()), ..Prefix::default() };
         for (supply, span) in &self.spans {
-            let (blocks, work) = (span.blocks.len() as f64, Work::prefill(span.tokens.clone()));
+            let blocks = span.blocks.len() as f64;
+            let work = Work::prefill(span.tokens.clone());
             let recompute = speed.prefill_ns(work) + Prices::contention(batch, speed.prefill_ns(work));
             let mut covered = (shared.saturating_sub(span.blocks.start) as f64 / blocks).min(1.0);
             let first = span.hints.partition_point(|hint| hint.instance < instance);
@@ -265,7 +267,8 @@ impl<'a> Forecast<'a> {
         own: Option<Ticket>,
     ) -> Estimate {
         let Self { prices, demand, .. } = self;
-        let (is_local, block_tokens) = (candidate.node == self.ingress, f64::from(prices.sizes.block_tokens));
+        let is_local = candidate.node == self.ingress;
+        let block_tokens = f64::from(prices.sizes.block_tokens);
         let (tokens, needed) = self.kv_needed(&load);
         let is_own = |placement: &&Placement| Some(placement.ticket) == own;
         let mut unreported = self.unreported(candidate.is_current, &load, placed);
@@ -308,8 +311,8 @@ impl<'a> Forecast<'a> {
         let backlog = unreported.iter().fold(Work::backlog(&load.backlog), |sum, p| sum.plus(1.0, p.work));
         let more_blocks = load.lent.saturating_add(if load.waiting > 0 { load.free } else { 0 });
         let keys = backlog.keys + f64::from(more_blocks) * block_tokens;
-        let (speed, steps) =
-            (prices.speed(instance), expected_steps(demand.max_tokens.saturating_sub(demand.generated)));
+        let speed = prices.speed(instance);
+        let steps = expected_steps(demand.max_tokens.saturating_sub(demand.generated));
         // Each step of an instance that has borrowed slow memory waits for it, whichever requests the step computes.
         let remote_ns = f64::from(load.backlog.remote_wait_us) * 1e3;
         let max_running = load.backlog.max_running.map_or(f64::INFINITY, f64::from);
@@ -334,7 +337,8 @@ impl<'a> Forecast<'a> {
             let ahead = unreported.iter().map(|p| p.work).chain([Work::backlog(&load.backlog)]);
             turnover_ns + ahead.map(ahead_ns).sum::<f64>() + self.overdue_ns(candidate, shared)
         };
-        let (wait_ns, nominal_wait_ns) = (wait_at(speed), wait_at(prices.own_speed));
+        let wait_ns = wait_at(speed);
+        let nominal_wait_ns = wait_at(prices.own_speed);
         let ttft_ns = wait_ns + prefix.load_ns + speed.prefill_ns(work);
 
         // Fitted speeds are noisy, so no instance counts as faster than the reference at the request's own work.
@@ -353,7 +357,8 @@ impl<'a> Forecast<'a> {
         let early = EARLY_IMBALANCE * (requests - self.mean_batch) * there_ns.max(here_ns);
         let early = early / (1.0 + early.abs() / MAX_EARLY_IMBALANCE);
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + early + interruption + eviction;
-        let (present, load_ns) = (shared as f64 + prefix.stored, prefix.load_ns);
+        let present = shared as f64 + prefix.stored;
+        let load_ns = prefix.load_ns;
         Estimate { holds, present, joined, has_place, wait_ns, load_ns, nominal_wait_ns, ttft_ns, delay, work, blocks }
     }
 }

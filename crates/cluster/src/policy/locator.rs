@@ -107,7 +107,8 @@ impl ClusterLocator {
 
     /// Everything that could be loaded.
     fn offers(&self, search: &Search<'_>) -> Vec<Offer> {
-        let (prices, mut offers) = (&search.prices, Vec::new());
+        let prices = &search.prices;
+        let mut offers = Vec::new();
         let has_transfers = prices.ledger.get(self.own).is_none_or(|row| !row.profile.cache.is_empty());
         for (index, span) in search.spans.iter().enumerate() {
             let own = [CacheTier::Host, CacheTier::Disk].map(|tier| (self.own, tier, search.own_share(span, tier)));
@@ -235,7 +236,9 @@ impl Search<'_> {
         }
         let mut sources = Vec::from_iter(sources.into_values());
         sources.sort_by(|a, b| (b.0 == Source::Host).cmp(&(a.0 == Source::Host)).then(b.1.gain.total_cmp(&a.1.gain)));
-        let (mut covered, mut peers, mut loads) = (vec![0.0; self.spans.len()], 0, Vec::new());
+        let mut covered = vec![0.0; self.spans.len()];
+        let mut peers = 0;
+        let mut loads = Vec::new();
         for (source, Holding { mut parts, .. }) in sources {
             let is_peer = matches!(source, Source::Peer(_));
             parts.retain(|(span, _)| !is_peer || peers < MAX_HOLDERS && covered[*span] < COVERAGE);
@@ -278,7 +281,8 @@ impl Search<'_> {
         let gain = |(pool, holding): &(InstanceId, Holding)| holding.gain * self.tie_breaker(*pool);
         pools.sort_by(|a, b| gain(b).total_cmp(&gain(a)));
         pools.sort_by_key(|(pool, _)| (*pool == own.host_tier(), !self.prices.on_gpu(*pool)));
-        let (mut covered, mut pins) = (vec![0.0; self.spans.len()], Vec::new());
+        let mut covered = vec![0.0; self.spans.len()];
+        let mut pins = Vec::new();
         for (pool, Holding { parts, .. }) in pools {
             let is_needed = pins.len() < MAX_HOLDERS && parts.iter().any(|(span, _)| covered[*span] < COVERAGE);
             if is_needed || pool == own.host_tier() {

@@ -234,7 +234,8 @@ impl Router {
         let wait = |candidate: &Candidate| candidate.turn.map_or(0, |turn| (turn.wait * 1e3) as u64);
         let order = |it: &Candidate| (self.ahead_of_background(it), wait(it), it.node != self.own);
         let best = (0..candidates.len()).min_by_key(|index| order(&candidates[*index]));
-        let (candidate, ticket) = (chosen.or(best).expect("there is a candidate"), self.new_ticket());
+        let candidate = chosen.or(best).expect("there is a candidate");
+        let ticket = self.new_ticket();
         if let Some((instance, _)) = candidates[candidate].instance {
             self.background.0.insert(ticket, instance);
             *self.background.1.entry(instance).or_default() += 1;
@@ -246,7 +247,8 @@ impl Router {
     /// time, so it counts as a whole batch.
     fn ahead_of_background(&self, candidate: &Candidate) -> u64 {
         let Some((instance, load)) = candidate.instance.filter(|_| candidate.turn.is_none()) else { return u64::MAX };
-        let (BackgroundLoad { running, waiting, .. }, others) = (load.backlog.background, load.interactive());
+        let BackgroundLoad { running, waiting, .. } = load.backlog.background;
+        let others = load.interactive();
         let own = self.background.1.get(&instance).copied().unwrap_or(0);
         let batch = if others.running > 0 || others.waiting > 0 { load.backlog.max_running.unwrap_or(1) } else { 0 };
         own.max(u64::from(running) + u64::from(waiting)) + u64::from(batch)
@@ -351,7 +353,8 @@ impl Router {
         chosen: Option<usize>,
     ) -> Route {
         self.placements.retain(|placement| now < placement.advertised_at || placement.live);
-        let (names, ticket) = (demand.prompt.names, self.new_ticket());
+        let names = demand.prompt.names;
+        let ticket = self.new_ticket();
         let seed = self.seed(names, ticket);
         let estimates = self.estimates(ledger, hints, now, seed, demand, candidates, None);
         let any_holds = estimates.iter().any(|estimate| estimate.holds);
@@ -364,7 +367,8 @@ impl Router {
         let cheapest =
             serving.into_iter().chain(loading).min_by(|a, b| estimates[*a].delay.total_cmp(&estimates[*b].delay));
         let index = chosen.or(cheapest).expect("there is a candidate");
-        let (candidate, best) = (&candidates[index], estimates[index]);
+        let candidate = &candidates[index];
+        let best = estimates[index];
         let duration = |ns: f64| Duration::from_nanos(ns.clamp(0.0, MAX_TTFT_NS) as u64);
         if let Some((instance, _)) = candidate.instance.filter(|_| candidate.turn.is_none()) {
             let next_end = |&end: &usize| (end < names.len()).then(|| Segment::range_of(end).end.min(names.len()));

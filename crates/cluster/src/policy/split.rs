@@ -12,7 +12,8 @@ use distkv_schedule::tuning::split_steps::{EAGER_SLOWDOWN, SWITCH_NS};
 /// Splitting hides the wait for creditors, but reads the weights twice.
 pub(super) fn pays(prices: &Prices<'_>, halves: &[HalfWork; 2]) -> bool {
     let work = |Attended { rows, keys, pairs }| Work { rows: rows as f64, keys, pairs };
-    let (own, speed) = (prices.own, prices.own_speed);
+    let own = prices.own;
+    let speed = prices.own_speed;
     // A step takes at least as long as reading the weights.
     let gemms_ns = |rows: usize| speed.prefill.step_ns(rows as f64, 0.0).max(speed.decode.step_ns(1.0, 0.0));
     let [first_ns, second_ns] = halves.each_ref().map(|half| gemms_ns(half.rows));

@@ -21,7 +21,8 @@ pub(super) struct Span {
 impl Span {
     /// Splits a prompt into its segments, and looks them up.
     pub fn survey(names: &[BlockName], block_tokens: u32, holders: impl Fn(Segment) -> Vec<Hint>) -> Vec<Self> {
-        let (mut spans, mut start) = (Vec::new(), 0);
+        let mut spans = Vec::new();
+        let mut start = 0;
         while start < names.len() {
             let end = Segment::range_of(start).end.min(names.len());
             let mut hints = holders(names[start].segment);

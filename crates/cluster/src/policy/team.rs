@@ -39,17 +39,20 @@ pub(super) fn choose(prices: &Prices<'_>, query: &TeamQuery<'_>) -> Option<Team>
 
 fn team(prices: &Prices<'_>, helpers: Vec<InstanceId>, query: &TeamQuery<'_>) -> Team {
     // In decode, all members can attend to equal shares of the prompt in parallel.
-    let (steps, members) = (expected_steps(query.max_output_tokens), (helpers.len() + 1) as f64);
+    let steps = expected_steps(query.max_output_tokens);
+    let members = (helpers.len() + 1) as f64;
     let share = Work { rows: steps, pairs: 0.0, keys: steps * query.tokens.end as f64 / members };
     let shared_ns = helpers.iter().map(|&helper| prices.remote_attention_ns(helper, steps, share)).fold(0.0, f64::max);
     let pays = prices.stall(members * prices.own_speed.attention_ns(share) - shared_ns) > RESOLUTION;
-    let (row_ns, pair_ns) = (prices.own_speed.prefill.row_ns.into(), prices.own_speed.prefill.key_ns.into());
+    let row_ns = prices.own_speed.prefill.row_ns.into();
+    let pair_ns = prices.own_speed.prefill.key_ns.into();
     Team { runner: prices.own, helpers, row_ns, pair_ns, shares_decode: pays || query.forced }
 }
 
 /// The instances that could help, best first.
 fn candidates(prices: &Prices<'_>, runner: &Row, query: &TeamQuery<'_>) -> Vec<InstanceId> {
-    let (work, blocks) = (Work::prefill(query.tokens.clone()), query.tokens.end / prices.sizes.block_tokens as usize);
+    let work = Work::prefill(query.tokens.clone());
+    let blocks = query.tokens.end / prices.sizes.block_tokens as usize;
     let work_ns = |row: &Row| prices.speed(row.instance).prefill_ns(work);
     let is_replica = |row: &Row| {
         let is_alike = row.profile.is_replica_of(&runner.profile)
@@ -78,7 +81,8 @@ fn candidates(prices: &Prices<'_>, runner: &Row, query: &TeamQuery<'_>) -> Vec<I
 
 /// The predicted time for the rest of the prompt. All members get equal chunks, so the slowest sets the pace.
 fn time_ns(prices: &Prices<'_>, helpers: &[InstanceId], query: &TeamQuery<'_>) -> f64 {
-    let (work, members) = (Work::prefill(query.tokens.clone()), (helpers.len() + 1) as f64);
+    let work = Work::prefill(query.tokens.clone());
+    let members = (helpers.len() + 1) as f64;
     let ring = || std::iter::once(&prices.own).chain(helpers);
     let compute_ns = ring().map(|&member| prices.speed(member).prefill_ns(work)).fold(0.0, f64::max);
     let links = ring().zip(ring().cycle().skip(1)).map(|(&from, &to)| prices.copy_bytes_s(from, CacheTier::Main, to));

@@ -151,7 +151,8 @@ impl Cluster {
 
     /// True if a request that waits at the last instance moves.
     fn moves(&mut self, names: &[BlockName], overdue: Duration) -> bool {
-        let (mut candidates, ticket) = (self.candidates(), self.router.route_without_choice().ticket);
+        let mut candidates = self.candidates();
+        let ticket = self.router.route_without_choice().ticket;
         candidates.last_mut().unwrap().overdue = overdue;
         let hints = Hints { holders: &holders(&self.hints), prefills: &|_, _| None };
         let stay = Stay { ticket, credit: 0.0, moves: 0 };
@@ -159,7 +160,8 @@ impl Cluster {
     }
 
     fn route(&mut self, names: &[BlockName]) -> Route {
-        let (demand, candidates) = (demand(names), self.candidates());
+        let demand = demand(names);
+        let candidates = self.candidates();
         let prefills = |instance, segment| {
             let (_, names) = self.prefills.iter().find(|(at, _)| *at == instance)?;
             Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
@@ -200,7 +202,8 @@ fn from(source: Source, blocks: Range<usize>) -> (Source, Vec<Range<usize>>) {
 
 #[test]
 fn a_context_that_fits_is_copied_from_the_nearest_tier() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(LONG, 0, 0);
     cluster.cache(1, CacheTier::Main, &names[..5120]);
     let found = cluster.locate(&names, &[(0..100, CacheTier::Main), (100..1000, CacheTier::Host)], true);
     assert_eq!(
@@ -211,7 +214,8 @@ fn a_context_that_fits_is_copied_from_the_nearest_tier() {
 
 #[test]
 fn a_context_that_does_not_fit_is_pinned_at_all_stripes_and_at_the_own_host_tier_last() {
-    let (mut cluster, names) = (Cluster::new(4), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(4);
+    let names = prompt(LONG, 0, 0);
     (0..4).for_each(|instance| cluster.row(instance).tiers[0].lend_cap = 0);
     cluster.row(0).tiers[0].total = 1000;
     cluster.cache(1, CacheTier::Host, &names[..4200]);
@@ -226,14 +230,16 @@ fn a_context_that_does_not_fit_is_pinned_at_all_stripes_and_at_the_own_host_tier
 
 #[test]
 fn a_gpu_waits_for_memory_rather_than_attending_on_cpus() {
-    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(1);
+    let names = prompt(LONG, 0, 0);
     let found = cluster.locate(&names, &[(0..LONG, CacheTier::Host)], false);
     assert_eq!(found, Locations { pin: Vec::new(), load: vec![from(Source::Host, 0..LONG)] });
 }
 
 #[test]
 fn over_a_slow_link_queries_are_sent_unless_recomputing_is_faster() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(LONG, 0, 0);
     cluster.cache(1, CacheTier::Main, &names);
     let own = [(0..512, CacheTier::Main)];
     cluster.row(0).links = vec![LinkRow { peer: InstanceId(1), rtt_us: 100, mb_s: 100 }];
@@ -244,7 +250,8 @@ fn over_a_slow_link_queries_are_sent_unless_recomputing_is_faster() {
 
 #[test]
 fn a_pin_is_charged_to_every_request_in_the_batch() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(512, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(512, 0, 0);
     cluster.cache(1, CacheTier::Main, &names);
     // The holder is a busy GPU, and its 8K tokens cannot be fetched.
     cluster.load(1, 8, 100, 0);
@@ -255,7 +262,8 @@ fn a_pin_is_charged_to_every_request_in_the_batch() {
 
 #[test]
 fn a_node_without_transfers_loads_nothing_from_peers() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(512, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(512, 0, 0);
     cluster.cache(1, CacheTier::Main, &names);
     assert_eq!(cluster.locate(&names, &[], true).load.len(), 1);
     cluster.row(0).profile.cache.clear();
@@ -264,7 +272,8 @@ fn a_node_without_transfers_loads_nothing_from_peers() {
 
 #[test]
 fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
-    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(1);
+    let names = prompt(LONG, 0, 0);
     let loads = |cluster: &mut Cluster| {
         cluster.locate(&names, &[(0..4096, CacheTier::Main), (4096..LONG, CacheTier::Disk)], true).load.len()
     };
@@ -277,7 +286,8 @@ fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
 
 #[test]
 fn a_single_slow_load_does_not_turn_a_source_off() {
-    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(1);
+    let names = prompt(LONG, 0, 0);
     // The first load includes setup, and the third one a stall.
     for millis in [60_000, 300, 60_000, 300] {
         cluster.locator.observe(Source::Disk, 1 << 30, Duration::from_millis(millis));
@@ -324,7 +334,8 @@ fn a_step_is_split_only_if_that_hides_more_than_it_costs() {
 
 #[test]
 fn a_request_that_fits_leaves_only_for_a_clear_gain() {
-    let (mut cluster, short) = (Cluster::new(2), prompt(10, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let short = prompt(10, 0, 0);
     for (here, there, expected) in [(0, 0, 0), (4, 0, 0), (9, 0, 1), (20, 16, 0), (20, 7, 1)] {
         cluster.load(0, here, 10, 0);
         cluster.load(1, there, 10, 0);
@@ -340,7 +351,8 @@ fn a_request_that_fits_leaves_only_for_a_clear_gain() {
 
 #[test]
 fn an_idle_instance_keeps_a_request_although_another_seems_faster_but_not_if_it_lends() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(100, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(100, 0, 0);
     cluster.row(0).perf = Some(PerfModel { fixed_ns: 8e6, row_ns: 6e4, key_ns: 90.0 });
     cluster.row(1).perf = Some(PerfModel { fixed_ns: 4e6, row_ns: 3e4, key_ns: 45.0 });
     assert_eq!(cluster.ask(&names), 0);
@@ -350,7 +362,8 @@ fn an_idle_instance_keeps_a_request_although_another_seems_faster_but_not_if_it_
 
 #[test]
 fn a_request_that_would_wait_or_borrow_is_forwarded() {
-    let (mut cluster, names) = (Cluster::new(3), prompt(100, 0, 0));
+    let mut cluster = Cluster::new(3);
+    let names = prompt(100, 0, 0);
     cluster.load(0, 1, POOL - 100, 0);
     cluster.load(1, 1, POOL - 100, 0);
     cluster.load(2, 30, 1000, 0);
@@ -365,7 +378,8 @@ fn a_request_that_would_wait_or_borrow_is_forwarded() {
 
 #[test]
 fn a_request_waits_for_a_place_in_a_full_batch_although_there_is_memory() {
-    let (mut cluster, names) = (Cluster::new(1), prompt(10, 0, 0));
+    let mut cluster = Cluster::new(1);
+    let names = prompt(10, 0, 0);
     cluster.load(0, 4, 10, 0);
     let mut wait = |max_running| {
         cluster.row(0).backlog.max_running = Some(max_running);
@@ -386,7 +400,8 @@ fn withdrawn_requests_are_no_load_although_the_engine_still_counts_them() {
 
 #[test]
 fn a_cached_prefix_moves_to_a_free_place_or_from_a_stuck_instance_but_not_to_a_shorter_queue() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(100, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(100, 0, 0);
     [(0, 1), (1, 40)].into_iter().for_each(|(instance, waiting)| cluster.load(instance, 5, POOL / 5, waiting));
     assert!(cluster.moves(&names, Duration::ZERO));
     cluster.cache(1, CacheTier::Host, &names);
@@ -397,7 +412,8 @@ fn a_cached_prefix_moves_to_a_free_place_or_from_a_stuck_instance_but_not_to_a_s
 
 #[test]
 fn the_choices_of_a_prompt_stay_together_at_an_instance_that_is_a_little_late() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(10, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(10, 0, 0);
     cluster.load(0, 5, POOL / 5, 40);
     assert_eq!(cluster.place(&names), 1);
     cluster.load(0, 0, 0, 0);
@@ -407,7 +423,8 @@ fn the_choices_of_a_prompt_stay_together_at_an_instance_that_is_a_little_late() 
 
 #[test]
 fn a_full_cluster_forwards_only_to_a_shorter_queue() {
-    let (mut cluster, names) = (Cluster::new(3), prompt(10, 0, 0));
+    let mut cluster = Cluster::new(3);
+    let names = prompt(10, 0, 0);
     [1, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));
     assert_eq!(cluster.ask(&names), 0);
     cluster.row(0).waiting = 4;
@@ -416,7 +433,8 @@ fn a_full_cluster_forwards_only_to_a_shorter_queue() {
 
 #[test]
 fn a_short_queue_is_better_than_a_long_prefill() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(10, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(10, 0, 0);
     cluster.load(1, 5, POOL / 5, 1);
     for (running, blocks) in [(1, POOL / 2), (5, POOL / 5)] {
         cluster.load(0, running, blocks, 0);
@@ -429,7 +447,8 @@ fn a_short_queue_is_better_than_a_long_prefill() {
 
 #[test]
 fn a_long_prompt_does_not_queue_behind_another_to_spare_short_requests() {
-    let (mut cluster, names) = (Cluster::new(3), prompt(LONG, 0, 0));
+    let mut cluster = Cluster::new(3);
+    let names = prompt(LONG, 0, 0);
     cluster.load(0, 1, LONG as u32, 0);
     let backlog = &mut cluster.row(0).backlog;
     (backlog.prefill_rows, backlog.prefill_pairs) = (16 * LONG as u64, (16 * LONG as u64).pow(2) / 2);
@@ -440,7 +459,8 @@ fn a_long_prompt_does_not_queue_behind_another_to_spare_short_requests() {
 
 #[test]
 fn a_conversation_returns_to_its_cache_unless_that_instance_is_overloaded() {
-    let (mut cluster, names) = (Cluster::new(4), prompt(LONG + 60, 300, 2));
+    let mut cluster = Cluster::new(4);
+    let names = prompt(LONG + 60, 300, 2);
     for instance in 0..4 {
         cluster.cache(instance, CacheTier::Main, &prompt(LONG, 300, instance as u32));
         cluster.load(instance, 2, LONG as u32, 0);
@@ -453,7 +473,8 @@ fn a_conversation_returns_to_its_cache_unless_that_instance_is_overloaded() {
 
 #[test]
 fn a_conversation_rarely_leaves_its_cache_to_wait_for_memory_elsewhere() {
-    let (mut cluster, names) = (Cluster::new(2), prompt(LONG + 4, 0, 0));
+    let mut cluster = Cluster::new(2);
+    let names = prompt(LONG + 4, 0, 0);
     cluster.cache(1, CacheTier::Main, &names[..LONG]);
     cluster.load(0, 5, POOL / 5, 0);
     cluster.load(1, 5, POOL / 5, 16);
@@ -464,7 +485,8 @@ fn a_conversation_rarely_leaves_its_cache_to_wait_for_memory_elsewhere() {
 
 #[test]
 fn a_burst_of_unrelated_requests_spreads_out() {
-    let (mut cluster, mut counts) = (Cluster::new(5), [0; 5]);
+    let mut cluster = Cluster::new(5);
+    let mut counts = [0; 5];
     cluster.load(0, 1, POOL, 1);
     (0..40).for_each(|variant| counts[cluster.place(&prompt(200, 8, variant)) as usize] += 1);
     assert_eq!(counts, [0, 10, 10, 10, 10]);
@@ -503,7 +525,8 @@ fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
         let mut cluster = Cluster::new(3);
         cluster.cache(2, CacheTier::Main, &names[..LONG]);
         cluster.load(2, 1, running.len() as u32, 0);
-        let (start, end) = (16 * LONG as u64, 16 * running.len() as u64);
+        let start = 16 * LONG as u64;
+        let end = 16 * running.len() as u64;
         let backlog = &mut cluster.row(2).backlog;
         (backlog.prefill_rows, backlog.prefill_pairs) = (end - start, (end * end - start * start) / 2);
         cluster.prefills.push((InstanceId(2), running));
@@ -516,7 +539,8 @@ fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
 
 #[test]
 fn a_request_too_long_for_every_pool_goes_to_its_prefix_and_avoids_a_long_prefill() {
-    let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize + 100, 0, 0));
+    let mut cluster = Cluster::new(3);
+    let names = prompt(POOL as usize + 100, 0, 0);
     (0..3).for_each(|instance| cluster.load(instance, 1, 10, 0));
     assert_eq!(cluster.ask(&names), 0);
     cluster.row(0).backlog.prefill_rows = 2_000_000;
@@ -528,7 +552,8 @@ fn a_request_too_long_for_every_pool_goes_to_its_prefix_and_avoids_a_long_prefil
 
 #[test]
 fn finished_requests_are_no_load() {
-    let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize * 2 / 3, 0, 0));
+    let mut cluster = Cluster::new(3);
+    let names = prompt(POOL as usize * 2 / 3, 0, 0);
     cluster.load(0, 1, POOL, 1);
     cluster.load(2, 10, 10, 0);
     let route = cluster.route(&names);

@@ -11,7 +11,8 @@ impl Residency {
     /// Checks what must hold between two inputs.
     pub fn check(&self) -> Result<(), Problem> {
         let ensure = |holds: bool, broken: &str| if holds { Ok(()) } else { Err(Problem::from(broken)) };
-        let (mut models, mut tickets) = (BTreeSet::new(), BTreeSet::from_iter(self.admitted.keys().copied()));
+        let mut models = BTreeSet::new();
+        let mut tickets = BTreeSet::from_iter(self.admitted.keys().copied());
         for turn in &self.turns {
             ensure(models.insert(turn.model), "a model has two turns")?;
             ensure(self.list.contains(&turn.model), "a model that is not listed has a turn")?;
@@ -25,7 +26,8 @@ impl Residency {
         let has_instance = |it: &Resident| matches!(it.phase, Phase::Serving { .. } | Phase::Closing);
         let is_resident = |model: &usize| self.resident(*model).is_some_and(has_instance);
         ensure(self.admitted.values().all(is_resident), "a request is admitted to a model that is not resident")?;
-        let (mut models, mut seats) = (BTreeSet::new(), BTreeSet::new());
+        let mut models = BTreeSet::new();
+        let mut seats = BTreeSet::new();
         ensure(self.residents.iter().all(|it| models.insert(it.model)), "a model is resident twice")?;
         ensure(self.residents.iter().all(|it| seats.insert(it.seat)), "two models have one seat")?;
         ensure(

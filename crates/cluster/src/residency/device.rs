@@ -121,7 +121,8 @@ impl Residency {
     }
 
     fn is_in_the_way(&self, index: usize) -> bool {
-        let (group, model) = (self.group(), self.residents[index].model);
+        let group = self.group();
+        let model = self.residents[index].model;
         let changes = self.turns.iter().filter_map(|turn| group.change_for(turn.model).ok());
         changes.into_iter().any(|change| change.unloaded().any(|other| other == model))
     }
@@ -157,7 +158,8 @@ impl Residency {
 
     fn load(&mut self, now: Duration, position: usize) {
         self.commit(position);
-        let (model, mut group) = (self.turns[0].model, self.group());
+        let model = self.turns[0].model;
+        let mut group = self.group();
         let next = self.turns.iter().filter(|turn| turn.is_firm || self.slow_opening(now, turn.model).is_none());
         let (bytes, partners) = group.divide(model, next.map(|turn| turn.model));
         // Their bytes would otherwise stay unused.
@@ -167,7 +169,8 @@ impl Residency {
         // The node's own row describes a model with KV, if the list has any.
         let first = usize::from(self.is_standing(model) && self.list.iter().any(|other| !self.is_standing(*other)));
         let seat = (first..).find(|seat| self.residents.iter().all(|it| it.seat != *seat)).expect("seats are numbered");
-        let (has_only_weights, unclaimed) = (self.is_half_awake, group.unclaimed().max(0) as u64);
+        let has_only_weights = self.is_half_awake;
+        let unclaimed = group.unclaimed().max(0) as u64;
         self.residents.push(Resident {
             model,
             seat,

@@ -62,7 +62,9 @@ impl Group {
     /// An empty group. The encoders among the `listed` models get their bytes in the order of the list, as long as the
     /// largest of the other models still fits.
     pub fn new(room: Room, listed: impl Iterator<Item = (usize, Footprint)> + Clone) -> Self {
-        let (mut needs, mut reserved, mut seats) = (Vec::<Need>::new(), 0u64, usize::from(room.max_resident));
+        let mut needs = Vec::<Need>::new();
+        let mut reserved = 0u64;
+        let mut seats = usize::from(room.max_resident);
         for (model, Footprint { bytes, kind }) in listed.clone() {
             let is_rival = |other: usize| other != model && needs.get(other).is_none_or(|need| !need.is_standing);
             let largest = || listed.clone().filter(|(other, _)| is_rival(*other)).map(|(_, it)| it.bytes).max();
@@ -175,7 +177,8 @@ impl Group {
 
     /// Returns the bytes granted to `model`, and the `next` models that share the free memory with it.
     pub fn divide(&self, model: usize, next: impl Iterator<Item = usize>) -> (u64, Vec<usize>) {
-        let (mut after, need) = (self.clone(), self.need(model));
+        let mut after = self.clone();
+        let need = self.need(model);
         after.add(model, need.bytes);
         let next = next.filter(|next| *next != model && !self.is_standing(*next) && !need.is_standing);
         let partners = Vec::from_iter(next.take_while(|next| after.try_add(*next)));

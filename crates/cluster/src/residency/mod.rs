@@ -409,7 +409,8 @@ impl Residency {
     fn start(&mut self, now: Duration, node: usize, nodes: usize) {
         let mut order = Vec::from_iter(self.list.iter().copied().filter(|model| !self.is_standing(*model)));
         order.sort_by_key(|model| !self.models[*model].listed.is_always_resident);
-        let (mut group, first) = (self.group(), node.checked_rem(order.len()).unwrap_or(0));
+        let mut group = self.group();
+        let first = node.checked_rem(order.len()).unwrap_or(0);
         let hand = order.into_iter().skip(first).step_by(nodes.max(1));
         self.first = hand.filter(|model| group.try_add(*model)).collect();
         (self.starting, self.unloaded_first) = (self.latest(), self.latest());
@@ -546,7 +547,8 @@ impl Residency {
         let (model, since) = self.loading().expect("a model is being loaded");
         let index = self.position_of(model).expect("it is on the device");
         let Resident { outdated, has_only_weights, .. } = self.residents[index];
-        let (load, swapping) = (now - since, self.swapping.take().map(|before| before + (now - since)));
+        let load = now - since;
+        let swapping = self.swapping.take().map(|before| before + (now - since));
         (self.models[model].files, self.has_started) = (Files::Closed, true);
         if let Err(cause) = result {
             self.residents.remove(index);

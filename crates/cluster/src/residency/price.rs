@@ -45,7 +45,9 @@ impl Pressure {
     }
 
     fn of_all(load: &Load, perf: Option<PerfModel>) -> Self {
-        let (backlog, running, waiting) = (load.backlog, f64::from(load.running), f64::from(load.waiting));
+        let backlog = load.backlog;
+        let running = f64::from(load.running);
+        let waiting = f64::from(load.waiting);
         let prefill = backlog.prefill.filter(|_| backlog.prefill_rows > 0);
         let prefill = prefill.map_or(0.0, |it| it.step_ns(backlog.prefill_rows as f64, backlog.prefill_pairs as f64));
         let request = perf.map_or(0.0, |perf| perf.step_ns(running, backlog.keys as f64)) * expected_steps(usize::MAX);
@@ -102,10 +104,13 @@ impl Site {
         let Self { row, pressures, .. } = self;
         let (room, footprints) = row.group.as_ref().map_or((Room::FOR_ONE, &[][..]), |it| (it.room, &it.footprints));
         let mut group = Group::new(room, footprints.iter().copied().enumerate());
-        let (mut busy, mut draining, mut stays) = (f64::from(row.overdue_ms) / 1e3, 0f64, vec![0.0; row.models.len()]);
+        let mut busy = f64::from(row.overdue_ms) / 1e3;
+        let mut draining = 0f64;
+        let mut stays = vec![0.0; row.models.len()];
         for (resident, pressure) in row.residents.iter().zip(pressures) {
             let ResidentRow { bytes, is_pinned, is_needed, .. } = *resident;
-            let (model, left) = (usize::from(resident.model), f64::from(resident.left_ms) / 1e3);
+            let model = usize::from(resident.model);
+            let left = f64::from(resident.left_ms) / 1e3;
             match resident.stage {
                 // Its turn is the first, and counts a whole load.
                 Stage::Loading => busy += left - self.load(model),
@@ -127,8 +132,8 @@ impl Site {
         let change = future.group.change_for(model).ok()?;
         future.busy = change.unloaded().map(|other| future.stays[other]).fold(future.busy, f64::max);
         change.unloaded().for_each(|other| future.group.remove(other));
-        let (loaded, order) =
-            (future.busy + self.load(model), || [model].into_iter().chain(change.shrunk.iter().copied()));
+        let loaded = future.busy + self.load(model);
+        let order = || [model].into_iter().chain(change.shrunk.iter().copied());
         for (position, model) in order().enumerate() {
             let (bytes, _) = future.group.divide(model, order().skip(position + 1));
             future.group.add(model, bytes);
@@ -244,15 +249,19 @@ impl SwapPrices {
 
     /// `None` if the node would refuse the request.
     pub fn price(&self, site: &Site, model: ModelId) -> Option<LoadPrice> {
-        let (row, wait) = (&site.row, site.wait(model)?);
+        let row = &site.row;
+        let wait = site.wait(model)?;
         if row.expects(model) {
             return Some(LoadPrice { wait, others: 0.0, has_begun: row.swaps_for() == Some(model) });
         }
-        let (index, before) = (usize::from(row.index_of(model)?), site.last());
-        let (change, mut after) = (before.change_for(index).ok()?, before.clone());
+        let index = usize::from(row.index_of(model)?);
+        let before = site.last();
+        let change = before.change_for(index).ok()?;
+        let mut after = before.clone();
         change.evicted.iter().for_each(|model| after.remove(*model));
         let gain = |model: usize, replicas: f64| {
-            let (share, load) = (self.0.get(&row.models[model].id)?, site.load(model));
+            let share = self.0.get(&row.models[model].id)?;
+            let load = site.load(model);
             Some(share.delay(share.replicas + replicas, load) - share.delay(share.replicas, load))
         };
         let loss = |model: &usize| gain(*model, -site.part_for(&before, *model));
@@ -305,7 +314,8 @@ impl Survey {
 /// such a model goes on doing so, and the lowest id decides among several or none. If no node has the model, one that has
 /// room for it loads it, or else one whose own model is also elsewhere.
 pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]) -> Outlook {
-    let (mut outlook, all) = (Outlook::default(), || others.iter().chain([own]));
+    let mut outlook = Outlook::default();
+    let all = || others.iter().chain([own]);
     for (index, Listed { id, .. }) in models.enumerate().filter(|(_, model)| model.is_always_resident) {
         let serving = all().filter(|site| site.row.serves(id));
         let keeper = serving.min_by_key(|site| (site.row.resident(id).is_none_or(|it| !it.is_pinned), site.id));

@@ -40,7 +40,8 @@ impl Readings {
     /// The earliest time at which all weights can have been read, if the speed stays the same. Readings are rounded
     /// down, so the load may have read almost one percent more than their difference. A speed takes two readings.
     pub fn earliest_end(&self) -> Option<Duration> {
-        let (first, latest) = (self.first.filter(|first| first.percent < self.latest.percent)?, self.latest);
+        let first = self.first.filter(|first| first.percent < self.latest.percent)?;
+        let latest = self.latest;
         let per_percent = (latest.at - first.at) / (u32::from(latest.percent - first.percent) + 1);
         Some(latest.at + per_percent * 99u8.saturating_sub(latest.percent).into())
     }

@@ -119,7 +119,8 @@ impl Locations {
     /// Finds only blocks that the loan still has, and that the debtor has placed.
     fn find_lent(&self, lent: &Lent, pools: Vec<Arc<KvPool>>) -> Option<Part> {
         let index = usize::from(lent.creditor.is_host_tier());
-        let (pool, record) = (pools.into_iter().nth(index)?, self.config.loans.get(index)?.loan(lent.loan)?);
+        let pool = pools.into_iter().nth(index)?;
+        let record = self.config.loans.get(index)?.loan(lent.loan)?;
         let is_current =
             lent.creditor.owner() == self.config.instance && std::ptr::eq(record.pool.table(), pool.table());
         if !is_current || (record.debtor, record.epoch) != (lent.debtor, lent.epoch) {
@@ -137,7 +138,8 @@ impl Locations {
 
 /// Finds the `missing` positions of `names` in a pool, and removes those that it has from `missing`.
 fn take_cached(pool: &Arc<KvPool>, names: &[BlockName], missing: &mut Vec<u32>) -> Part {
-    let (cache, mut blocks) = (pool.cache(), Vec::new());
+    let cache = pool.cache();
+    let mut blocks = Vec::new();
     let is_cached = |at: &mut u32| cache.get(&names[*at as usize].hash).map(|block| blocks.push(block)).is_some();
     let positions = missing.extract_if(.., is_cached).collect();
     (Place::Pool(pool.clone(), blocks), positions)

@@ -250,7 +250,8 @@ impl<T> Offers<T> {
 
     /// Allocates the blocks that this node takes of an offer. Returns `None` to refuse it.
     fn accept(&mut self, link: LinkId, peer: InstanceId, offer: Offer, locations: &Locations) -> Option<Pull> {
-        let (pools, own) = (locations.pools_of(&offer.shape), locations.own_row()?);
+        let pools = locations.pools_of(&offer.shape);
+        let own = locations.own_row()?;
         // An engine's guest pool grows only for loans, so it has no room for other models' caches.
         let is_cache = !matches!(offer.reason, Reason::Migration { .. });
         if pools.first()?.is_guest() && is_cache && own.profile.role == Role::Engine
@@ -268,7 +269,8 @@ impl<T> Offers<T> {
             (accepted, Origin::Peer(peer, Selection::Cached { cleared_at: own.cleared_at, names }))
         };
         self.accepted += 1;
-        let (pool, to) = (accepted.pool.clone(), accepted.blocks.iter().map(|&(_, block)| block).collect());
+        let pool = accepted.pool.clone();
+        let to = accepted.blocks.iter().map(|&(_, block)| block).collect();
         Some(Pull { origin, pool, to, task: Task::Accepted { link, offer: offer.into(), accepted } })
     }
 }

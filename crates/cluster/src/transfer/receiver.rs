@@ -135,7 +135,8 @@ impl<P> Transfer<P> {
     /// The copy of `from` to these `positions` of the destination.
     fn copy(&self, id: u64, from: Place, positions: &[u32], layer: Option<u32>) -> Option<BlockCopy> {
         let pool = self.pool.clone().filter(|_| !positions.is_empty())?;
-        let (shape, to) = (*pool.shape(), positions.iter().map(|&at| self.to[at as usize]).collect());
+        let shape = *pool.shape();
+        let to = positions.iter().map(|&at| self.to[at as usize]).collect();
         Some(BlockCopy { id, from, to: Place::Pool(pool, to), blocks: positions.len(), shape, layer })
     }
 
@@ -200,7 +201,8 @@ pub(super) struct Receiver<P> {
 
 impl<P> Receiver<P> {
     pub fn new(config: &Config) -> Self {
-        let (&Config { timeout, chunk_bytes, .. }, slots) = (config, slots(config.adapters.len()));
+        let &Config { timeout, chunk_bytes, .. } = config;
+        let slots = slots(config.adapters.len());
         let (transfers, requests, copies) = Default::default();
         Self { timeout, chunk_bytes, slots, free: (0..slots).rev().collect(), transfers, requests, copies }
     }
@@ -224,7 +226,8 @@ impl<P> Receiver<P> {
         };
         let mut chunks = 0;
         let divide = |leg: Leg| {
-            let (blocks, first) = (leg.selection.blocks(), chunks);
+            let blocks = leg.selection.blocks();
+            let first = chunks;
             assert!(blocks == 0 || leg.offset + blocks <= to.len(), "each selected block has a destination");
             let blocks_per_chunk = chunk_blocks(self.chunk_bytes, pool.as_ref()?.shape(), leg.layer);
             chunks += blocks.div_ceil(blocks_per_chunk);
@@ -245,7 +248,8 @@ impl<P> Receiver<P> {
             to,
             legs,
         };
-        let (id, local) = (out.next_id(), transfer.local_source());
+        let id = out.next_id();
+        let local = transfer.local_source();
         let copy = local.and_then(|(from, positions)| {
             let copy = transfer.copy(id, from, &positions, None)?;
             self.copies.insert(id, Copying { transfer: id, positions, staged: None });
@@ -298,7 +302,8 @@ impl<P> Receiver<P> {
         let (Origin::Peer(peer, _) | Origin::Legs(peer, _), Some(pool)) = (&transfer.origin, &transfer.pool) else {
             return;
         };
-        let (peer, shape) = (peer.owner(), *pool.shape());
+        let peer = peer.owner();
+        let shape = *pool.shape();
         let candidates = links.to(now, peer, transfer.started, out);
         if candidates.is_empty() {
             return transfer.error = Some(TransferError::Unreachable);
@@ -314,8 +319,11 @@ impl<P> Receiver<P> {
                 return;
             }
             let Some(slot) = self.free.pop_back() else { return };
-            let (chunk, (leg, within)) = (transfer.requested, transfer.chunk(transfer.requested));
-            let (blocks, deadline, layer) = (within.len(), now + self.timeout, leg.layer);
+            let chunk = transfer.requested;
+            let (leg, within) = transfer.chunk(transfer.requested);
+            let blocks = within.len();
+            let deadline = now + self.timeout;
+            let layer = leg.layer;
             let get = Get { id: out.next_id(), shape, selection: leg.selection.slice(within), layer, key: Vec::new() };
             self.requests.insert(get.id, Request { transfer: id, chunk, blocks, slot, peer, link, deadline });
             out.actions.push_back(TransferAction::Request { link, slot: Slot::Receive(slot), get });

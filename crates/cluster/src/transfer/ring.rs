@@ -53,7 +53,8 @@ impl Ring {
 
 /// The pull of a turn: one leg for each slice, and the blocks that they fill.
 pub(super) fn pull(turn: &Turn, slices: &[Slice]) -> (Vec<Leg>, Vec<BlockRef>) {
-    let (mut to, mut offsets) = (Vec::new(), Vec::new());
+    let mut to = Vec::new();
+    let mut offsets = Vec::new();
     for group in &turn.groups {
         offsets.push(to.len());
         to.extend(group.get(group.receive.clone()).expect("a turn holds the blocks that it receives"));
@@ -61,7 +62,9 @@ pub(super) fn pull(turn: &Turn, slices: &[Slice]) -> (Vec<Leg>, Vec<BlockRef>) {
     let leg = |(index, slice): (usize, &Slice)| {
         let receive = &turn.groups[slice.group].receive;
         let blocks = receive.start.max(slice.blocks.start)..receive.end.min(slice.blocks.end);
-        let (end, first, count) = (turn.chunk.start as u32, blocks.start as u32, blocks.len() as u32);
+        let end = turn.chunk.start as u32;
+        let first = blocks.start as u32;
+        let count = blocks.len() as u32;
         let selection = Selection::Prompt { ring: turn.ring, end, slice: index as u32, first, count };
         Leg { selection, layer: slice.layer, offset: offsets[slice.group] + blocks.start - receive.start }
     };

@@ -62,8 +62,10 @@ pub(super) struct Sender {
 
 impl Sender {
     pub fn new(config: &Config) -> Self {
-        let (&Config { timeout, chunk_bytes, .. }, adapters) = (config, config.adapters.clone());
-        let (free, (requests, copies)) = ((0..slots(adapters.len())).rev().collect(), Default::default());
+        let &Config { timeout, chunk_bytes, .. } = config;
+        let adapters = config.adapters.clone();
+        let free = (0..slots(adapters.len())).rev().collect();
+        let (requests, copies) = Default::default();
         Self { adapters, timeout, chunk_bytes, free, requests, last_request: 0, copies }
     }
 
@@ -77,7 +79,9 @@ impl Sender {
             return Err(LinkError::Violation("too many requests in flight"));
         }
         self.last_request += 1;
-        let (link, stage, found) = (Some(link), Stage::Waiting, vec![false; blocks]);
+        let link = Some(link);
+        let stage = Stage::Waiting;
+        let found = vec![false; blocks];
         self.requests.insert(self.last_request, Request { link, get, stage, slot: None, direct: Vec::new(), found });
         Ok(())
     }
@@ -121,7 +125,8 @@ impl Sender {
         (request.direct, request.stage) = (direct, Stage::Gathering(staged.len()));
         for (from, positions) in staged {
             let slot = *request.slot.get_or_insert_with(|| self.free.pop().expect("a slot is free"));
-            let (to, blocks) = (Place::Slot(Slot::Send(slot), positions.clone()), positions.len());
+            let to = Place::Slot(Slot::Send(slot), positions.clone());
+            let blocks = positions.len();
             let copy = BlockCopy { id: out.next_id(), from: from.clone(), to, blocks, shape, layer };
             self.copies.insert(copy.id, (id, (from, positions)));
             out.actions.push_back(TransferAction::Copy(copy));
@@ -186,7 +191,8 @@ impl Request {
         let slot = self.slot.filter(|_| !staged.is_empty());
         let mut sources = self.direct.clone();
         sources.extend(slot.map(|slot| (Place::Slot(Slot::Send(slot), staged.clone()), staged)));
-        let (&Get { shape, layer, ref key, .. }, has_blocks) = (&self.get, !sources.is_empty());
+        let &Get { shape, layer, ref key, .. } = &self.get;
+        let has_blocks = !sources.is_empty();
         if has_blocks {
             out.actions.push_back(TransferAction::Write(Write {
                 id,
@@ -205,7 +211,8 @@ impl Request {
     }
 
     fn reply(&mut self, link: LinkId, locations: &Locations, out: &mut Outbox) {
-        let (Get { id, shape, layer, selection, .. }, mut found) = (&self.get, std::mem::take(&mut self.found));
+        let Get { id, shape, layer, selection, .. } = &self.get;
+        let mut found = std::mem::take(&mut self.found);
         if locations.was_cleared(selection) {
             found.fill(false);
         }

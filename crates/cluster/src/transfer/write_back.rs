@@ -356,7 +356,8 @@ fn reserve(pool: usize, next_tier: usize) -> usize {
 /// Selects up to `limit` blocks to write back now, coldest first, and tells the pool whether to expect spare blocks.
 fn select(pool: &KvPool, next: NextTier, limit: usize) -> Vec<(BlockName, BlockRef)> {
     let mut cache = pool.cache();
-    let (spare, demand) = (cache.spare(), cache.demand());
+    let spare = cache.spare();
+    let demand = cache.demand();
     let reserve = reserve(pool.blocks() as usize, next.capacity);
     // With more clean blocks than the next tier holds, each copy would evict an earlier one.
     let clean = spare.saturating_sub(pool.table().counts().free as usize);

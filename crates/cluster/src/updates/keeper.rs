@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn a_peer_that_stays_behind_is_asked_once_and_the_groups_are_bounded() {
-        let (mut keeper, old) = (Keeper::<()>::default(), change(0, 1));
+        let mut keeper = Keeper::<()>::default();
+        let old = change(0, 1);
         assert!(keeper.merge(GROUP, &change(0, 2)) && keeper.lacks(GROUP, old.digest()));
         assert!(!keeper.merge(GROUP, &old) && !keeper.lacks(GROUP, old.digest()));
         (10..30).for_each(|group| assert!(keeper.merge(group, &old)));

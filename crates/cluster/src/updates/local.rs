@@ -167,14 +167,18 @@ impl Replica {
     }
 
     fn reconcile_weights(&mut self, now: Duration) {
-        let (target, (path, hash)) = (self.state.get(&Key::Weights).target(), self.local.initial.clone());
+        let target = self.state.get(&Key::Weights).target();
+        let (path, hash) = self.local.initial.clone();
         let load = match target.value.clone() {
             Value::Weights { path, readers, hash, .. } => Load { path, readers, hash },
             _ => Load { path, readers: Vec::new(), hash: Some(hash) },
         };
-        let (counter, attempt, path) = (target.order.counter, target.order.attempt, load.path.clone());
+        let counter = target.order.counter;
+        let attempt = target.order.attempt;
+        let path = load.path.clone();
         let goal = load.hash.map_or(Goal::Trial { counter, attempt, path }, Goal::Confirmed);
-        let (version, is_same) = (self.state.version_of(target), self.local.load.0 == goal);
+        let version = self.state.version_of(target);
+        let is_same = self.local.load.0 == goal;
         // An instance that has failed to catch up takes no requests until it has.
         let hold =
             Some(self.local.serving.clone()).filter(|it| matches!(it, Serving::Refuse(_))).unwrap_or(Serving::Hold);
@@ -224,7 +228,8 @@ impl Replica {
         fetches.retain(|id, failure| failure.is_none() || named.contains(id) || staged.contains_key(id));
         for (key, failure) in self.pending() {
             let register = self.state.get(&key);
-            let (entry, is_trial) = (register.target(), register.trial().is_some());
+            let entry = register.target();
+            let is_trial = register.trial().is_some();
             match (entry.value.adapter(), failure) {
                 (Some(_), Some(cause)) if is_trial => self.undo(now, key, format!("instance {}: {cause}", self.own)),
                 (Some(id), _) => self.fetch(now, id, entry.order.proposer.into_iter().collect()),

@@ -126,9 +126,12 @@ pub struct Replica {
 impl Replica {
     /// The instance has started with the weights at `path`, which have this `hash`.
     pub fn new(own: InstanceId, path: String, hash: Hash) -> Self {
-        let (state, (peers, awaited, compared, proposals, trials, unanswered, outputs)) =
-            (State::default(), Default::default());
-        let (digest, local, joining, has_joined) = (state.digest(), Local::new(path, hash), None, false);
+        let state = State::default();
+        let (peers, awaited, compared, proposals, trials, unanswered, outputs) = Default::default();
+        let digest = state.digest();
+        let local = Local::new(path, hash);
+        let joining = None;
+        let has_joined = false;
         Self {
             own,
             state,
@@ -326,7 +329,8 @@ impl Replica {
         }
         self.has_joined = true;
         for (name, value) in self.joining.take().unwrap_or_default() {
-            let (key, order) = (Key::Adapter(name), Order { proposer: Some(self.own), ..Order::default() });
+            let key = Key::Adapter(name);
+            let order = Order { proposer: Some(self.own), ..Order::default() };
             match self.state.0.get(&key) {
                 Some(known) if known.target().value.is_like(&value) => {}
                 Some(_) => tracing::warn!(?key, "the cluster has another version of an adapter than --lora-modules"),

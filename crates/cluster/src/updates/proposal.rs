@@ -125,14 +125,16 @@ impl Replica {
         let Change { key, value, replaces, .. } = change;
         // It joins an identical trial, and follows any other.
         let other = replaces.trial().filter(|trial| !trial.value.is_like(&value));
-        let (base, members) = (other.unwrap_or(&replaces.confirmed).order.counter, self.peers.len());
+        let base = other.unwrap_or(&replaces.confirmed).order.counter;
+        let members = self.peers.len();
         self.local.adapters.extend(value.adapter());
         self.proposals.push(Proposal { id, key, value, base, members, serial: self.serial, phase });
     }
 
     /// Returns true if the call repeats one that another node has just carried out.
     fn validate(&self, now: Duration, Change { key, value, replaces, must_be_new }: &Change) -> Result<bool> {
-        let (register, is_load) = (self.state.get(key), value.adapter().is_some());
+        let register = self.state.get(key);
+        let is_load = value.adapter().is_some();
         let Key::Adapter(name) = key else {
             let is_other = |trial: &Entry| *key != Key::Pause && !trial.value.is_like(value);
             return if self.state.get(&Key::Weights).trial().is_some_and(is_other) {
@@ -201,7 +203,8 @@ impl Replica {
 
     /// Returns the readers of a checkpoint once every member has passed.
     fn check_everywhere(&mut self, now: Duration, proposal: &mut Proposal) -> Result<Option<Vec<Reader>>> {
-        let (id, is_weights) = (proposal.id, proposal.key == Key::Weights);
+        let id = proposal.id;
+        let is_weights = proposal.key == Key::Weights;
         if !is_weights && proposal.adapter().is_none() {
             return Ok(Some(Vec::new()));
         }
@@ -233,7 +236,8 @@ impl Replica {
     }
 
     fn publish(&mut self, now: Duration, proposal: &Proposal, all_readers: Vec<Reader>) -> Phase {
-        let (register, mut value) = (self.state.get(&proposal.key), proposal.value.clone());
+        let register = self.state.get(&proposal.key);
+        let mut value = proposal.value.clone();
         if let Value::Weights { readers, .. } = &mut value {
             *readers = all_readers;
         }
@@ -278,7 +282,8 @@ impl Replica {
     }
 
     fn announce(&mut self, now: Duration, proposal: &Proposal, result: &Result<String>) -> Result<Option<String>> {
-        let (own, pauses) = (self.report(now, self.own, &[]), matches!(proposal.value, Value::Pause(_)));
+        let own = self.report(now, self.own, &[]);
+        let pauses = matches!(proposal.value, Value::Pause(_));
         let all = self.survey(now, proposal.serial, &own, |report| match &report.stalled {
             _ if report.is_quiet || !pauses => has_applied(&proposal.key, report),
             Some(cause) => Standing::LeftOut(cause.clone()),

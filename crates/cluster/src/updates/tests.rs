@@ -44,7 +44,8 @@ fn only_the_latest_unloaded_names_are_remembered() {
 
 #[test]
 fn an_instance_that_is_called_before_it_knows_a_member_waits_with_its_fetches() {
-    let (id, caller) = (AdapterId([1; 32]), InstanceId(2));
+    let id = AdapterId([1; 32]);
+    let caller = InstanceId(2);
     let value = Value::Adapter { id, path: String::new(), loaded_at: 0 };
     let confirmed = Entry { order: Order { counter: 1, ..Order::default() }, age: 0, value };
     let state = State([(Key::Adapter("a".into()), Register { confirmed, attempt: None })].into());
@@ -52,7 +53,8 @@ fn an_instance_that_is_called_before_it_knows_a_member_waits_with_its_fetches() 
         let holders = |action| if let UpdateAction::Fetch(_, holders) = action { Some(holders) } else { None };
         std::iter::from_fn(|| replica.poll_action()).filter_map(holders).collect()
     };
-    let (mut replica, digest) = (Replica::new(InstanceId(1), String::new(), Default::default()), state.digest());
+    let mut replica = Replica::new(InstanceId(1), String::new(), Default::default());
+    let digest = state.digest();
     replica.answer(Duration::ZERO, caller, Call { serial: 1, digest, state: Some(state), checks: Vec::new() });
     assert!(fetches(&mut replica).is_empty());
     replica.handle(Duration::ZERO, Input::Members([(caller, digest)].into()));

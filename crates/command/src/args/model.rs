@@ -97,7 +97,8 @@ impl FromArgMatches for ModelArg {
         let option = matches.value_source("model") == Some(ValueSource::CommandLine);
         let ModelFlags { typed, model, edition } = ModelFlags::from_arg_matches(matches)?;
         if let (Some(typed), Some(model), true) = (&typed, &model, option) {
-            let (typed, model) = (typed.display(), model.display());
+            let typed = typed.display();
+            let model = model.display();
             let problem = format!("two models were given, {typed} and --model {model}; leave one out");
             return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
         }
@@ -210,7 +211,8 @@ pub fn preview(given: &Path, edition: &Edition) -> anyhow::Result<ModelFiles> {
 
 /// Default sampling parameters from the model's generation config.
 pub fn default_sampling(generation: &GenerationDefaults) -> SamplingParams {
-    let (base, greedy) = (SamplingParams::default(), generation.do_sample == Some(false));
+    let base = SamplingParams::default();
+    let greedy = generation.do_sample == Some(false);
     SamplingParams {
         temperature: if greedy { 0.0 } else { generation.temperature.unwrap_or(base.temperature) },
         top_p: generation.top_p.unwrap_or(base.top_p),

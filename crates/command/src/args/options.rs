@@ -297,7 +297,8 @@ impl EngineOptions {
 
     /// Fails if the options do not suit the model.
     pub fn check(&self, files: &ModelFiles) -> anyhow::Result<()> {
-        let (tokens, limit) = (self.max_len(files), files.config.max_positions);
+        let tokens = self.max_len(files);
+        let limit = files.config.max_positions;
         if tokens > limit {
             bail!("--max-model-len {tokens} exceeds the model's maximum context length of {limit} tokens");
         }
@@ -467,7 +468,8 @@ impl FabricOptions {
         creditor_threads: usize,
         pin: bool,
     ) -> anyhow::Result<NodeConfig> {
-        let (key, cluster) = (self.key()?, self.cluster.clone());
+        let key = self.key()?;
+        let cluster = self.cluster.clone();
         Ok(NodeConfig {
             trust: Trust { cluster, key: key.secret, key_advice: key.advice(), insecure_fabric: self.insecure_fabric },
             rdma: self.rdma.config()?,
@@ -563,7 +565,8 @@ impl RdmaOptions {
     /// The verbs configuration for this process, taking its local rank from the launcher's environment.
     pub fn config(&self) -> anyhow::Result<VerbsConfig> {
         static ANNOUNCED: std::sync::Once = std::sync::Once::new();
-        let (rank, site) = (crate::rank()?, self.site_defaults(|name| std::env::var(name).ok()));
+        let rank = crate::rank()?;
+        let site = self.site_defaults(|name| std::env::var(name).ok());
         // The ranks of a job have the same environment, so one speaks for them.
         if rank.as_ref().is_none_or(|rank| rank.rank == 0) {
             ANNOUNCED.call_once(|| announce(&site));

@@ -78,7 +78,9 @@ impl SpeculationOptions {
 
     /// Tells whether a prediction head is used, and what one that `files` have would cost.
     pub fn report_head(&self, files: &ModelFiles) {
-        let (name, bytes, config) = (&files.name, files.weights.unused_head_bytes(), &files.config);
+        let name = &files.name;
+        let bytes = files.weights.unused_head_bytes();
+        let config = &files.config;
         let could_help = bytes > 0 && self.head_excluded_by().is_none() && files.check_generates().is_ok();
         if config.has_head() {
             tracing::info!(model = name, "loading the prediction head");

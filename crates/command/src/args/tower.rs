@@ -36,7 +36,8 @@ pub struct TowerOptions {
 impl TowerOptions {
     /// Opens the model with its tower. A tower that cannot be opened is left out with a warning, unless `--mmproj` names it.
     pub fn open(&self, model: &ModelArg) -> anyhow::Result<ModelFiles> {
-        let (media, mut files) = (self.media_options().context("--media-io-kwargs")?, model.open()?);
+        let media = self.media_options().context("--media-io-kwargs")?;
+        let mut files = model.open()?;
         if self.language_model_only || files.embedding.is_some() {
             return Ok(files);
         }

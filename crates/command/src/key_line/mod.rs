@@ -80,7 +80,8 @@ impl FromStr for KeyLimits {
 
 impl KeyGrant {
     pub fn of_words(words: &[String]) -> Result<Self, String> {
-        let (mut grant, mut seen) = (Self::default(), Vec::new());
+        let mut grant = Self::default();
+        let mut seen = Vec::new();
         for word in words {
             let Some((field, value)) = word.split_once('=').filter(|(field, _)| FIELDS.contains(field)) else {
                 let fields = FIELDS.join(", ");

@@ -41,7 +41,8 @@ impl ParallelOptions {
     }
 
     pub fn check(&self) -> Result<()> {
-        let (tensor, size) = (self.tensor_parallel_size, self.decode_context_parallel_size);
+        let tensor = self.tensor_parallel_size;
+        let size = self.decode_context_parallel_size;
         ensure!(
             tensor.is_multiple_of(size),
             "--decode-context-parallel-size {size} must divide --tensor-parallel-size {tensor}, whose ranks it uses"

@@ -28,10 +28,12 @@ pub fn read(paths: &[PathBuf], mut each: impl FnMut(UsageRecord)) -> Result<()> 
     }
     files.sort();
     files.dedup();
-    let (hasher, mut earlier) = (RandomState::new(), HashSet::new());
+    let hasher = RandomState::new();
+    let mut earlier = HashSet::new();
     let mut all_damaged = 0;
     for file in files {
-        let (mut own, mut repeated) = (Vec::new(), 0);
+        let mut own = Vec::new();
+        let mut repeated = 0;
         let mut unless_repeated = |line: &str, record| match hasher.hash_one(line) {
             hash if earlier.contains(&hash) => repeated += 1,
             hash => {

@@ -77,11 +77,13 @@ impl UsageRecord {
 pub fn jobs(mut records: Vec<UsageRecord>, limit: usize) -> Vec<Job> {
     records.retain(|record| record.prompt_tokens > 0 && record.output_tokens > 0);
     records.sort_by_key(|record| record.time);
-    let (mut jobs, mut of_key) = (Vec::<Job>::new(), BTreeMap::<&str, Vec<usize>>::new());
+    let mut jobs = Vec::<Job>::new();
+    let mut of_key = BTreeMap::<&str, Vec<usize>>::new();
     for (index, record) in records.iter().take(limit).enumerate() {
         let [prompt, cached, output] = [record.prompt_tokens, record.cached_tokens, record.output_tokens]
             .map(|tokens| tokens.min(MAX_TOKENS) as u32);
-        let (earlier, reused) = (of_key.entry(&record.key).or_default(), (cached.min(prompt) / SHARED_TOKENS) as usize);
+        let earlier = of_key.entry(&record.key).or_default();
+        let reused = (cached.min(prompt) / SHARED_TOKENS) as usize;
         let prefixes = earlier.iter().rev().take(EARLIER_REQUESTS).map(|at| &jobs[*at].shared[..]);
         let prefix = prefixes.min_by_key(|ids| (ids.len() < reused, ids.len().abs_diff(reused))).unwrap_or_default();
         let mut shared = Vec::from_iter(prefix.iter().copied().take(reused));
@@ -123,7 +125,8 @@ mod tests {
     fn a_trace_has_the_recorded_cache_hits() {
         let first = UsageRecord::parse(LINE).unwrap();
         let later = |seconds, key: &str, [prompt_tokens, cached_tokens, output_tokens]: [u64; 3]| {
-            let (time, key) = (first.time + Duration::from_secs(seconds), key.into());
+            let time = first.time + Duration::from_secs(seconds);
+            let key = key.into();
             UsageRecord { time, key, prompt_tokens, cached_tokens, output_tokens, ..first.clone() }
         };
         let others = [later(3, "a", [2000, 1088, 9]), later(1, "a", [600, 0, 9]), later(2, "b", [2000, 1088, 9])];

@@ -98,7 +98,8 @@ impl SiteUpdate {
         let Self { site, part, factors } = self;
         let fits = |site: &SiteShape| {
             let columns = site.parts.get(*part)?;
-            let (rank, lens) = (factors.rank(), (factors.a.len(), factors.b.len()));
+            let rank = factors.rank();
+            let lens = (factors.a.len(), factors.b.len());
             let is_shaped = lens == (rank * site.inputs, rank * columns.len());
             (is_shaped && (1..=limits.rank_of(site)).contains(&rank)).then(|| columns.clone())
         };
@@ -137,10 +138,12 @@ mod tests {
 
     #[test]
     fn tiny_huge_and_zero_vectors_keep_their_values() {
-        let (a, b) = ([3e-9, -1e-9, 2e6, 5e5, 1.0, 2.0], [1e-7, 4e-7, 0.25, -0.5, 0.0, 0.0]);
+        let a = [3e-9, -1e-9, 2e6, 5e5, 1.0, 2.0];
+        let b = [1e-7, 4e-7, 0.25, -0.5, 0.0, 0.0];
         let factors = LowRank::new(3, &a, &b, 2.0);
         for (rank, input, output) in (0..12).map(|index| (index / 4, index / 2 % 2, index % 2)) {
-            let (input, output) = (2 * rank + input, 2 * rank + output);
+            let input = 2 * rank + input;
+            let output = 2 * rank + output;
             let found = factors.scales[rank] * factors.a[input].to_f32() * factors.b[output].to_f32();
             let exact = 2.0 * a[input] * b[output];
             assert!((found - exact).abs() <= exact.abs() / 1000.0, "{found} is not {exact}");

@@ -432,7 +432,8 @@ mod tests {
     #[test]
     fn the_owner_confirms_only_a_token_that_has_arrived() {
         for (written, has_arrived) in [(77, true), (0, false), (78, false)] {
-            let (words, inbox) = (LaneWords::new(2).unwrap(), Arc::new(Inbox::default()));
+            let words = LaneWords::new(2).unwrap();
+            let inbox = Arc::new(Inbox::default());
             assert!(words.offer(inbox.clone(), b"key"));
             inbox.write_token(written).unwrap();
             assert_eq!((words.check_claim(), LaneWords::proof(words.memory())), (None, None));
@@ -444,7 +445,8 @@ mod tests {
 
     #[test]
     fn peer_reads_and_accepts_a_device_inbox_offer() {
-        let (words, inbox) = (LaneWords::new(1000).unwrap(), Arc::new(Inbox::default()));
+        let words = LaneWords::new(1000).unwrap();
+        let inbox = Arc::new(Inbox::default());
         let peer_words = words.memory();
         assert_eq!(LaneWords::offered(peer_words), None);
         LaneWords::accept_offer(peer_words);

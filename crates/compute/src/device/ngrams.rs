@@ -46,7 +46,8 @@ impl NgramHash {
         if let Some(age) = (1..self.tokens()).find(|&age| recent[age] == self.boundary) {
             recent[age..].fill(self.boundary);
         }
-        let (heads_each, mut end) = (self.head_rows.len() / (self.tokens() - 1), 0);
+        let heads_each = self.head_rows.len() / (self.tokens() - 1);
+        let mut end = 0;
         self.head_rows.iter().enumerate().map(move |(head, &rows)| {
             let factors = recent.iter().zip(&self.multipliers).take(2 + head / heads_each);
             let hash = factors.fold(0, |hash, (&token, &multiplier)| hash ^ multiplier.wrapping_mul(token.into()));
@@ -72,7 +73,8 @@ pub struct NgramTable {
 impl NgramTable {
     /// True if the kernels can rely on the sizes.
     pub fn is_consistent(&self) -> bool {
-        let (tokens, heads) = (self.hash.tokens(), self.hash.head_rows.len());
+        let tokens = self.hash.tokens();
+        let heads = self.hash.head_rows.len();
         (2..=NgramHash::MAX_TOKENS).contains(&tokens)
             && (1..=NgramHash::MAX_HEADS).contains(&heads)
             && heads.is_multiple_of(tokens - 1)

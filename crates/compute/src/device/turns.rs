@@ -37,7 +37,8 @@ impl Turns {
         let mut tickets = self.lock();
         let ticket = tickets.draw();
         while tickets.serving < ticket {
-            let (holder, before) = (tickets.serving, *work.lock());
+            let holder = tickets.serving;
+            let before = *work.lock();
             let waited = self.advanced.wait_timeout_while(tickets, patience, |it| it.serving == holder);
             tickets = waited.unwrap_or_else(PoisonError::into_inner).0;
             // If the holder hangs, its own thread shows that.
@@ -103,12 +104,14 @@ mod tests {
 
     #[test]
     fn a_holder_that_comes_back_at_once_waits_for_those_who_came_before() {
-        let (turns, order) = (Arc::<Turns>::default(), Mutex::new(Vec::new()));
+        let turns = Arc::<Turns>::default();
+        let order = Mutex::new(Vec::new());
         let first = turns.take();
         assert!(!turns.has_been_wanted_since(first.ticket()));
         thread::scope(|scope| {
             for caller in 1..=3 {
-                let (turns, order) = (&turns, &order);
+                let turns = &turns;
+                let order = &order;
                 scope.spawn(move || (turns.take(), order.lock().unwrap().push(caller)));
                 await_callers(turns, caller + 1);
             }
@@ -121,8 +124,11 @@ mod tests {
 
     #[test]
     fn a_holder_keeps_its_turn_while_it_works_and_loses_it_when_it_only_waits() {
-        let (turns, work, patience) = (Arc::<Turns>::default(), Arc::<Turns>::default(), Duration::from_micros(100));
-        let (first, working) = (turns.take(), work.take());
+        let turns = Arc::<Turns>::default();
+        let work = Arc::<Turns>::default();
+        let patience = Duration::from_micros(100);
+        let first = turns.take();
+        let working = work.take();
         thread::scope(|scope| {
             let second = scope.spawn(|| turns.take_from_idle(&work, patience));
             await_callers(&turns, 2);

@@ -111,7 +111,8 @@ impl CudaDevice {
 
 impl CompressedKernels for CudaDevice {
     fn rotate_ends(&mut self, rope: usize, how: EndRotation<'_, Vector>, dim: usize, x: &mut Buffer) {
-        let (rows, heads) = (self.padded_rows(), x.cols() / dim);
+        let rows = self.padded_rows();
+        let heads = x.cols() / dim;
         let norm = if let EndRotation::Normalized(norm) = how { Some(norm) } else { None };
         let fits = holds(x, rows, heads * dim, false) && norm.is_none_or(|norm| norm.weight.len() == dim);
         assert!(fits && dim.is_multiple_of(2), "rotating heads: shape or dtype mismatch");
@@ -142,14 +143,16 @@ impl CompressedKernels for CudaDevice {
         x: &Buffer,
         entries: &mut Buffer,
     ) {
-        let (shape @ CompressorShape { dim, ratio, groups }, rows) = (compressor.shape, self.padded_rows());
+        let shape @ CompressorShape { dim, ratio, groups } = compressor.shape;
+        let rows = self.padded_rows();
         let fits = holds(x, rows, 2 * shape.width(), true)
             && holds(entries, rows, dim, false)
             && [compressor.bias.len(), compressor.norm.len()] == [ratio * shape.width(), dim];
         assert!(fits && dim <= state.row_len.min(MAX_COMPRESSED_DIM), "compressing: shape or dtype mismatch");
         self.try_launch(|d| {
             d.kv_loads.finish()?;
-            let ((state, seqs), rope) = (d.state_lines(state, shape.state_rows(), pool)?, d.ropes.table(rope)?);
+            let (state, seqs) = d.state_lines(state, shape.state_rows(), pool)?;
+            let rope = d.ropes.table(rope)?;
             assert!(2 * rope.pairs as usize <= dim, "compressing: wrong RoPE");
             let arguments = api::Compress {
                 state,
@@ -177,7 +180,8 @@ impl CompressedKernels for CudaDevice {
         let rows = self.padded_rows();
         assert!(holds(x, rows, x.cols(), false), "storing entries: shape or dtype mismatch");
         self.try_launch(|d| {
-            let (entries, (at, _)) = (d.entries(Some(layer), pool, x.cols())?, d.step.group(layer.group)?);
+            let entries = d.entries(Some(layer), pool, x.cols())?;
+            let (at, _) = d.step.group(layer.group)?;
             let arguments = api::EntriesStore { entries, x: x.address(), slots: at.slots, rows: at.step };
             // SAFETY: sizes were checked, and the slots were checked against the pool when the step was uploaded.
             unsafe { d.compressed.store.launch_pdl(&d.stream, grid(rows, 1), &arguments) }
@@ -185,7 +189,8 @@ impl CompressedKernels for CudaDevice {
     }
 
     fn select_slots(&mut self, slots: SelectedSlots, selection: &mut Buffer) {
-        let (rows, top_k) = (self.padded_rows(), selection.cols() / 2);
+        let rows = self.padded_rows();
+        let top_k = selection.cols() / 2;
         let (ratio, member, recent) = match slots {
             SelectedSlots::Entries { ratio, member } => (ratio, member, 0),
             SelectedSlots::Recent(tokens) => (1, 0, tokens),
@@ -213,16 +218,16 @@ impl CompressedKernels for CudaDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let (&WindowAttention { heads: shape, tokens, state, entries: layer, continues }, rows) =
-            (attention, self.padded_rows());
+        let &WindowAttention { heads: shape, tokens, state, entries: layer, continues } = attention;
+        let rows = self.padded_rows();
         let fits = [q, o].iter().all(|x| holds(x, rows, shape.q_width(), false))
             && holds(keys, rows, shape.head_dim, false)
             && holds(lse, rows, shape.heads, true);
         assert!(fits && state.row_len == shape.head_dim, "window attention: shape or dtype mismatch");
         self.try_launch(|d| {
             let entries = d.entries(layer.as_ref(), pool, shape.head_dim)?;
-            let ((state, seqs), (at, info)) =
-                (d.state_lines(state, tokens, pool)?, d.step.group(layer.map_or(0, |layer| layer.group))?);
+            let (state, seqs) = d.state_lines(state, tokens, pool)?;
+            let (at, info) = d.step.group(layer.map_or(0, |layer| layer.group))?;
             if layer.is_some_and(|layer| info.max_tokens_per_page > layer.covered_tokens) {
                 return Err(DeviceError::Unsupported("invalid step: a sequence lacks index blocks".into()));
             }

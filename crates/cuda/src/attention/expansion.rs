@@ -91,18 +91,21 @@ impl Expansion {
     /// Allocates scratch for steps of up to `rows` rows. Returns `None` if the expanded form does not suit `shape`, or
     /// must not be used because a row's result would depend on its chunk.
     pub fn new(device: &mut CudaDevice, rows: usize, shape: LatentShape) -> Result<Option<Self>> {
-        let (options, LatentShape { heads, rank, nope_dim, value_dim, .. }) = (device.options, shape);
+        let options = device.options;
+        let LatentShape { heads, rank, nope_dim, value_dim, .. } = shape;
         let dtype = if options.element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
         let slab = slab(rows.min(options.max_rows), shape, dtype);
         let Some((kv, pages)) = slab.filter(|_| !options.batch_invariant && rows >= MIN_ROWS as usize) else {
             return Ok(None);
         };
         let head_dim = kv.head_dim as usize;
-        let (pool, tokens) = (device.pool(kv, pages)?, pages * PAGE as usize);
-        let (latents, projected) =
-            (device.buffer(tokens, rank)?, device.buffer(tokens, heads * (nope_dim + value_dim))?);
+        let pool = device.pool(kv, pages)?;
+        let tokens = pages * PAGE as usize;
+        let latents = device.buffer(tokens, rank)?;
+        let projected = device.buffer(tokens, heads * (nope_dim + value_dim))?;
         let CudaDevice { context, kernels, stream, .. } = &*device;
-        let (padded, seqs) = (AttentionShape { head_dim, ..shape.expanded() }, options.max_seqs.max(1));
+        let padded = AttentionShape { head_dim, ..shape.expanded() };
+        let seqs = options.max_seqs.max(1);
         let of_slabs = AttentionOptions { min_shared_bytes: None, ..AttentionOptions::of(&options) };
         let mut attention = Attention::new(context, kernels, of_slabs, rows, seqs)?;
         attention.prepare(kernels, stream, &padded, &pool)?;
@@ -151,7 +154,8 @@ impl Expansion {
     /// Chooses the form for each sequence of a step that was validated against `pool`.
     pub fn plan(&mut self, stream: &Stream, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
         self.clear();
-        let (shape, block_tokens) = (self.shape, pool.shape().block_tokens);
+        let shape = self.shape;
+        let block_tokens = pool.shape().block_tokens;
         let expands =
             |seq: &AttnSeq| seq.rows >= MIN_ROWS && seq.runs > 0 && shape.prefers_expanded(seq.position, seq.rows);
         let is_supported = block_tokens.is_multiple_of(PAGE) && step.tokens.len() <= self.max_rows;
@@ -220,8 +224,8 @@ impl Expansion {
         q: &Buffer,
         LatentBuffers { absorbed, o, lse, values }: &LatentBuffers<'_, Buffer>,
     ) -> Result<()> {
-        let (LatentShape { heads, rank, nope_dim, rope_dim, value_dim, .. }, width) =
-            (self.shape, self.padded.q_width());
+        let LatentShape { heads, rank, nope_dim, rope_dim, value_dim, .. } = self.shape;
+        let width = self.padded.q_width();
         let rows = self.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
         let holds = |buffer: &Buffer, cols: usize| buffer.rows() >= rows && buffer.cols() >= cols;
         assert!(latent.shape == self.shape && holds(absorbed, width) && holds(o, width), "expansion: shape mismatch");
@@ -256,7 +260,8 @@ impl Expansion {
             // more pages than the scratch pool, and its pages were checked against the KV pool when they were uploaded.
             unsafe { kernel.launch_pdl(stream, grid, arguments) }
         };
-        let ([gather, scatter, pad, accumulate], slab_pages) = (self.kernels, self.pool.blocks() as usize);
+        let [gather, scatter, pad, accumulate] = self.kernels;
+        let slab_pages = self.pool.blocks() as usize;
         launch(pad, rows * width, &arguments)?;
         for first in (0..self.pages.len()).step_by(slab_pages) {
             self.upload_slab(stream, first)?;
@@ -266,7 +271,9 @@ impl Expansion {
             (arguments.is_first, arguments.is_last) =
                 ((first == 0).into(), (first + slab_pages >= self.pages.len()).into());
             launch(gather, tokens * rank, &arguments)?;
-            let (x, weight, out) = (&self.latents, &latent.expand, &self.projected);
+            let x = &self.latents;
+            let weight = &latent.expand;
+            let out = &self.projected;
             let epilogue = Epilogue::Plain;
             linears
                 .plain(stream, LinearOp { counts: source.step, x, rows: tokens, weight, bias: None, out, epilogue })?;
@@ -290,7 +297,8 @@ impl CudaDevice {
         q: &Buffer,
         buffers: &LatentBuffers<'_, Buffer>,
     ) -> Result<()> {
-        let (shape, LatentBuffers { absorbed, o, lse, values }) = (latent.shape.absorbed(), buffers);
+        let shape = latent.shape.absorbed();
+        let LatentBuffers { absorbed, o, lse, values } = buffers;
         let kv = (self.layer(pool, &shape, layer)?, pool.shape().dtype);
         let Self { expansion: Some(expansion), stream, latent: kernels, attention, .. } = self else {
             unreachable!("the step has a plan")

@@ -131,7 +131,9 @@ fn too_large() -> DeviceError {
 
 /// Which tokens the rank has. That is all that a merge needs to know of the keys.
 fn token_part(layer: &IndexLayer) -> api::IndexKeys {
-    let (tokens, part, parts) = (layer.tokens as u32, layer.part.index, layer.part.count);
+    let tokens = layer.tokens as u32;
+    let part = layer.part.index;
+    let parts = layer.part.count;
     api::IndexKeys { tokens, part, parts, pooling: 1, ..bytemuck::Zeroable::zeroed() }
 }
 
@@ -186,8 +188,9 @@ impl SparseKernels for CudaDevice {
         let fits = |x: &Buffer, cols| x.cols() == cols && !x.is_f32() && rows <= x.rows();
         assert!(fits(q, shape.heads * shape.dim) && fits(k, shape.dim), "index append: shape or dtype mismatch");
         self.try_launch(|d| {
-            let (keys, (at, _), rope) =
-                (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?, d.ropes.table(rope)?);
+            let keys = d.index_keys(shape, layer, pool)?;
+            let (at, _) = d.step.group(layer.group)?;
+            let rope = d.ropes.table(rope)?;
             assert!(2 * rope.pairs as usize <= shape.dim, "index append: wrong RoPE");
             let arguments = api::IndexAppend {
                 keys,
@@ -218,7 +221,8 @@ impl SparseKernels for CudaDevice {
         let fits = |x: &Buffer| x.cols() == shape.dim && !x.is_f32() && rows <= x.rows();
         assert!(fits(k) && shape.fits(layer), "pooling index keys: shape or dtype mismatch");
         self.try_launch(|d| {
-            let (keys, (at, _)) = (d.index_keys(shape, layer, pool)?, d.step.group(layer.group)?);
+            let keys = d.index_keys(shape, layer, pool)?;
+            let (at, _) = d.step.group(layer.group)?;
             assert!(d.indexer()?.shape == *shape, "the indexer was reserved for another shape");
             let common =
                 api::IndexPool { keys, k: k.address(), slots: at.slots, rows: at.step, ..bytemuck::Zeroable::zeroed() };
@@ -227,7 +231,8 @@ impl SparseKernels for CudaDevice {
             let arguments = match pooling {
                 Pooling::Compressed => common,
                 Pooling::Mean { rope, norm } => {
-                    let (rope, has_norm) = (d.ropes.table(rope)?, norm.weight.len() == shape.dim);
+                    let rope = d.ropes.table(rope)?;
+                    let has_norm = norm.weight.len() == shape.dim;
                     assert!(
                         !shape.has_gates() && has_norm && 2 * rope.pairs as usize <= shape.dim,
                         "wrong RoPE or norm"
@@ -345,7 +350,8 @@ impl SparseKernels for CudaDevice {
         let rows = self.padded_rows();
         self.try_launch(|d| {
             pool.by_token().ok_or_else(too_large)?;
-            let (kv, (at, _)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            let kv = d.layer(pool, shape, layer)?;
+            let (at, _) = d.step.group(layer.group)?;
             d.rows.rope_append(&d.stream, &at, rows, shape, d.ropes.table(rope)?, norms, kv, (pool.shape(), true), qkv)
         });
     }

@@ -141,7 +141,9 @@ impl LatentLauncher {
         weights: &Matrix,
         out: &Buffer,
     ) -> Result<()> {
-        let (x_dim, ins, outs) = (x.cols() / heads, weights.ins(), weights.outs() / heads);
+        let x_dim = x.cols() / heads;
+        let ins = weights.ins();
+        let outs = weights.outs() / heads;
         let copied = (out.cols() / heads).saturating_sub(outs);
         assert!(
             x.cols() == heads * x_dim && ins + copied <= x_dim && out.cols() == heads * (outs + copied),
@@ -196,7 +198,8 @@ impl LatentKernels for CudaDevice {
     ) {
         let rows = self.padded_rows();
         self.try_launch(|d| {
-            let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
+            let address = d.layer(pool, &latent.shape.absorbed(), layer)?;
+            let (at, _) = d.step.group(layer.group)?;
             d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
             let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, q.cols(), scaling, q);
             d.ropes.query_scaling(rope).map_or(Ok(()), scale)
@@ -209,12 +212,14 @@ impl LatentKernels for CudaDevice {
     }
 
     fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
-        let (heads, weights) = (latent.shape.heads, &latent.absorb);
+        let heads = latent.shape.heads;
+        let weights = &latent.absorb;
         self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, q, weights, absorbed));
     }
 
     fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
-        let (heads, weights) = (latent.shape.heads, &latent.project);
+        let heads = latent.shape.heads;
+        let weights = &latent.project;
         self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, o, weights, values));
     }
 

@@ -22,7 +22,8 @@ pub struct DecodeUnit {
 
 impl DecodeUnit {
     pub fn new(kv: &KvShape) -> Self {
-        let (rows, tokens) = (if kv.head_dim <= 128 { 128 } else { 64 }, kv.block_tokens);
+        let rows = if kv.head_dim <= 128 { 128 } else { 64 };
+        let tokens = kv.block_tokens;
         if MAX_BOX_ROWS.is_multiple_of(tokens) {
             let fits = |heads: &u32| kv.kv_heads.is_multiple_of(*heads) && *heads <= MAX_BOX_ROWS / tokens;
             let heads_per_box = [8, 4, 2, 1].into_iter().find(fits).unwrap_or(1);

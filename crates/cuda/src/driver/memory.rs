@@ -169,7 +169,8 @@ fn exportable(address: u64, size: usize, at: usize, len: usize, page: usize) -> 
 
 impl Drop for GpuMemory {
     fn drop(&mut self) {
-        let (address, placement) = (self.address, self.placement);
+        let address = self.address;
+        let placement = self.placement;
         self.context.defer_free(move || {
             // SAFETY: allocated in `new` or `at`; the owner waited for all work that used it before dropping it.
             let _ = unsafe {
@@ -232,7 +233,8 @@ unsafe impl GpuRange for ExportableMemory {
 
     fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, GpuError> {
         let make = || {
-            let (context, stream) = (&self.memory.context, Stream::new(&self.memory.context, true)?);
+            let context = &self.memory.context;
+            let stream = Stream::new(&self.memory.context, true)?;
             context.deferred_free().expect_external_kernels();
             Ok::<_, DeviceError>(Queue { stream, spare: Arc::new(Self::new(context, 1, "a transport's stream")?) })
         };
@@ -410,7 +412,8 @@ unsafe impl Sync for Pinned {}
 impl Pinned {
     /// Allocates `len` zeroed bytes. The memory is cached rather than write-combined, so host reads are fast.
     pub fn new(context: &Arc<Context>, len: usize) -> Result<Self> {
-        let (pointer, len) = (alloc_pinned(context, len)?, len.max(1));
+        let pointer = alloc_pinned(context, len)?;
+        let len = len.max(1);
         // SAFETY: allocated just now, with this length.
         unsafe { std::ptr::write_bytes(pointer.cast::<u8>(), 0, len) };
         Ok(Self { context: context.clone(), pointer, len })
@@ -528,8 +531,13 @@ impl DmaBatch {
             // Without this flag the driver may copy with a kernel.
             flags: sys::CUmemcpyFlags::CU_MEMCPY_FLAG_PREFER_OVERLAP_WITH_COMPUTE as u32,
         };
-        let (to, from, lens) = (self.to.as_mut_ptr(), self.from.as_mut_ptr(), self.lens.as_mut_ptr());
-        let (count, mut first, mut failed_at, stream) = (self.lens.len(), 0, 0, stream.raw());
+        let to = self.to.as_mut_ptr();
+        let from = self.from.as_mut_ptr();
+        let lens = self.lens.as_mut_ptr();
+        let count = self.lens.len();
+        let mut first = 0;
+        let mut failed_at = 0;
+        let stream = stream.raw();
         // SAFETY: the three arrays have `count` entries and are read before the call returns; the one set of attributes
         // applies from the first entry on. The caller keeps the ranges alive.
         let status = unsafe {
@@ -552,7 +560,8 @@ mod tests {
 
     #[test]
     fn only_whole_pages_within_an_allocation_are_exported() {
-        let (at, size) = (0x7f12_3440_0000, 4 << 20);
+        let at = 0x7f12_3440_0000;
+        let size = 4 << 20;
         assert!(exportable(at, size, 0, size, 4096).is_ok());
         assert!(exportable(at, size, 64 << 10, 64 << 10, 64 << 10).is_ok());
         let cases = [

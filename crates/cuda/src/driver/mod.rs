@@ -477,7 +477,8 @@ impl Event {
 
     /// Milliseconds from `earlier` to this event. Both must be timed and complete.
     pub fn since(&self, earlier: &Self) -> Result<f32> {
-        let (elapsed_time, mut milliseconds) = (symbols::versioned().event_elapsed_time, 0.0);
+        let elapsed_time = symbols::versioned().event_elapsed_time;
+        let mut milliseconds = 0.0;
         // SAFETY: both events are valid; the call writes one float.
         let status = unsafe { elapsed_time(&mut milliseconds, earlier.event, self.event) };
         status.result().map(|()| milliseconds).map_err(|e| failed("timing CUDA events", e))

@@ -30,7 +30,8 @@ pub fn is_large(memory: &Memory) -> bool {
 
 /// Cuts `range` of `memory` where one registration ends and the next begins. The driver rejects a copy across that edge.
 pub fn pieces(memory: &Memory, range: Range<usize>) -> impl Iterator<Item = Range<usize>> + use<> {
-    let (size, end) = (if is_large(memory) { PIECE_BYTES } else { MAX_WHOLE_BYTES }, range.end);
+    let size = if is_large(memory) { PIECE_BYTES } else { MAX_WHOLE_BYTES };
+    let end = range.end;
     let from = move |at: usize| (at < end).then(|| at..end.min((at / size + 1) * size));
     std::iter::successors(from(range.start), move |piece| from(piece.end))
 }
@@ -149,7 +150,9 @@ pub struct BackgroundPinning {
 
 impl BackgroundPinning {
     pub fn start(context: &Arc<Context>, memory: &Arc<Memory>) -> Result<Self> {
-        let (context, memory, stop) = (context.clone(), memory.clone(), Arc::new(AtomicBool::new(false)));
+        let context = context.clone();
+        let memory = memory.clone();
+        let stop = Arc::new(AtomicBool::new(false));
         let is_stopped = stop.clone();
         let pin = move || {
             let pinned = context.bind().and_then(|()| Registered::pin_large(&context, &memory, &is_stopped));
@@ -212,7 +215,8 @@ impl Drop for Registered {
         if registration.users > 0 {
             return;
         }
-        let (context, memory) = (registration.context.clone(), self.0.clone());
+        let context = registration.context.clone();
+        let memory = self.0.clone();
         // The deferred call takes this lock.
         drop(all);
         context.defer_free(move || unregister_if_unused(&memory));
@@ -233,7 +237,8 @@ mod tests {
     #[test]
     fn only_copies_in_large_memory_are_cut_at_the_edges_of_pieces() {
         let [small, large] = [MAX_WHOLE_BYTES, MAX_WHOLE_BYTES + 1].map(|len| Memory::new(len).unwrap());
-        let (edge, next) = (PIECE_BYTES, 2 * PIECE_BYTES);
+        let edge = PIECE_BYTES;
+        let next = 2 * PIECE_BYTES;
         assert!(pieces(&small, edge - 1..next + 1).eq(std::iter::once(edge - 1..next + 1)));
         assert!(pieces(&large, edge - 1..next + 1).eq([edge - 1..edge, edge..next, next..next + 1]));
         assert_eq!((pieces(&large, edge..next).count(), pieces(&large, 0..0).count()), (1, 0));

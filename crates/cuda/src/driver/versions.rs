@@ -47,7 +47,9 @@ pub(super) fn needed_driver() -> String {
 
 /// Rejects a GPU or a driver that is too old for the embedded kernels.
 pub(super) fn check_gpu(gpu: &Properties) -> Result<()> {
-    let ((major, minor), driver, nvcc) = (gpu.capability, CudaVersion(gpu.driver), CudaVersion(NVCC));
+    let (major, minor) = gpu.capability;
+    let driver = CudaVersion(gpu.driver);
+    let nvcc = CudaVersion(NVCC);
     if major < 8 {
         return Err(DeviceError::Unsupported(format!(
             "CUDA: {} has compute capability {major}.{minor}; the kernels need 8.0 (A100) or newer",
@@ -69,7 +71,9 @@ pub(super) fn check_gpu(gpu: &Properties) -> Result<()> {
 
 /// Converts the driver's refusal to load `what`, an image or a kernel.
 pub(super) fn load_failed(what: &str, gpu: &Properties, error: DriverError) -> DeviceError {
-    let ((major, minor), driver, nvcc) = (gpu.capability, CudaVersion(gpu.driver), CudaVersion(NVCC));
+    let (major, minor) = gpu.capability;
+    let driver = CudaVersion(gpu.driver);
+    let nvcc = CudaVersion(NVCC);
     let name = format!("{} (compute capability {major}.{minor})", gpu.name);
     DeviceError::Unsupported(match error.0 {
         Code::CUDA_ERROR_NO_BINARY_FOR_GPU => format!(

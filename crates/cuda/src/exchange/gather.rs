@@ -29,7 +29,8 @@ pub fn split_by_tokens(step: &HeldStep<'_>, tokens: u32, last_id: &mut u64) -> V
     let piece = |from: &[BlockIndex]| {
         let mut runs = Vec::new();
         let here = |seq: &AttnSeq| {
-            let (first, all) = (runs.len(), &step.runs[seq.run as usize..][..seq.runs as usize]);
+            let first = runs.len();
+            let all = &step.runs[seq.run as usize..][..seq.runs as usize];
             let copied = all.iter().filter_map(|run| from.binary_search(&run.block).ok());
             runs.extend(copied.zip(0..).map(|(block, position)| KvRun { block: block as u32, position, tokens: 1 }));
             AttnSeq { run: first as u32, runs: (runs.len() - first) as u32, ..*seq }
@@ -49,8 +50,8 @@ pub struct GatherBuffer(Option<Registered>);
 impl GatherBuffer {
     /// Copies one layer of the `tokens` of `pool` to the device address `to`.
     pub fn copy(&mut self, stream: &Stream, pool: &KvPool, layer: usize, tokens: &[BlockIndex], to: u64) -> Result<()> {
-        let (bytes, system) =
-            (pool.shape().layer_bytes(), |error: distkv_fabric::Error| DeviceError::System(error.to_string()));
+        let bytes = pool.shape().layer_bytes();
+        let system = |error: distkv_fabric::Error| DeviceError::System(error.to_string());
         // The previous copy may still be reading the buffer.
         stream.synchronize()?;
         if self.0.as_ref().is_none_or(|buffer| buffer.memory().len() < tokens.len() * bytes) {

@@ -89,7 +89,9 @@ impl Joined {
     /// gate. With `closes_first`, this side's gate is closed again before the peer's is opened.
     fn enqueue(&mut self, open_gate: Kernel, layer: usize, pool: &KvPool, closes_first: bool) -> Result<()> {
         let Self { responder, layers, inboxes } = self;
-        let (attention, (q, o), gate) = (&layers[layer], inboxes.addresses(layer), inboxes.inbox.gate(layer));
+        let attention = &layers[layer];
+        let (q, o) = inboxes.addresses(layer);
+        let gate = inboxes.inbox.gate(layer);
         let exchange = inboxes.geometry.row_layout(attention.heads.head_dim);
         let lse = o + exchange.bytes(responder.rows()) as u64;
         let arguments = api::OpenGate {
@@ -111,7 +113,9 @@ impl Joined {
 impl CudaHolder {
     /// Shares the context and kernels of an existing device.
     pub(crate) fn new(device: &CudaDevice) -> Result<Self> {
-        let (context, kernels, element) = (&device.context, &device.kernels, device.options.element);
+        let context = &device.context;
+        let kernels = &device.kernels;
+        let element = device.options.element;
         let attention = AttentionOptions::of(&device.options).of_creditor(element);
         let stream = Arc::new(Stream::shared(context, SharedStream::Attention)?);
         Ok(Self {
@@ -229,7 +233,8 @@ impl HolderKernel for CudaHolder {
         mut body: SlotBody<'_>,
     ) -> Result<()> {
         let shape = &layer.heads;
-        let (rows, width) = (step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>(), shape.q_width());
+        let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
+        let width = shape.q_width();
         assert!(body.queries.len() == rows * width * body.dtype.size(), "query bytes must match the step's rows");
         let element = Element::for_kv(pool.shape().dtype)?;
         let same_dtype = body.dtype == element.query_dtype();
@@ -256,9 +261,11 @@ impl HolderKernel for CudaHolder {
         (q, o): (u64, u64),
     ) -> Result<()> {
         self.context.bind()?;
-        let (element, responder) = (Element::for_kv(pool.shape().dtype)?, self.responder_for(pool)?);
+        let element = Element::for_kv(pool.shape().dtype)?;
+        let responder = self.responder_for(pool)?;
         responder.upload_step(pool, step)?;
-        let (rows, width) = (responder.rows(), layer.heads.q_width());
+        let rows = responder.rows();
+        let width = layer.heads.q_width();
         if !q.is_multiple_of(16) || !o.is_multiple_of(16) {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: mailbox for {rows} rows of {width} elements is not 16-byte aligned"
@@ -293,7 +300,8 @@ impl HolderKernel for CudaHolder {
 
     fn join(&mut self, lane: u64, endpoints: DirectEndpoints) -> Result<()> {
         self.context.bind()?;
-        let (layers, geometry) = (endpoints.layers.clone(), endpoints.geometry);
+        let layers = endpoints.layers.clone();
+        let geometry = endpoints.geometry;
         let size = InboxSize { layers: endpoints.words.layers(), geometry, ring: 0 };
         let fits = size.layers <= MAX_LAYERS && size.layers == layers.len();
         let Some(element) = Element::of_queries(geometry.dtype).filter(|_| fits) else {

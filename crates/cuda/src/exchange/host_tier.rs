@@ -105,7 +105,8 @@ impl TierHolder {
             let runs = &step.runs[seq.run as usize..(seq.run + seq.runs) as usize];
             runs.iter().map(|run| u64::from(run.tokens)).sum::<u64>()
         };
-        let (mut pairs, mut all) = (0, 0);
+        let mut pairs = 0;
+        let mut all = 0;
         for seq in step.seqs {
             let keys = keys(seq);
             (pairs, all) = (pairs + keys * u64::from(seq.rows), all + keys);
@@ -153,7 +154,8 @@ impl HolderKernel for TierHolder {
         body: SlotBody<'_>,
     ) -> Result<()> {
         let is_sparse = pool.is_by_token() && body.dtype == self.attention.element.query_dtype();
-        let (is_measured, started) = (is_sparse && step.seqs.len() <= MAX_SPARSE_CPU_ROWS, Instant::now());
+        let is_measured = is_sparse && step.seqs.len() <= MAX_SPARSE_CPU_ROWS;
+        let started = Instant::now();
         let wants_gpu =
             if is_measured { self.gather_choice.gathers() } else { is_sparse || self.is_for_gpu(step, &body) };
         match wants_gpu.then(|| self.gpu().ok()).flatten() {
@@ -239,7 +241,8 @@ impl Gpu {
             .with_heads(shape.kv_heads, shape.stored_head_dim())
             .ok_or_else(|| head_shape_mismatch(shape))?;
         // The GPU staging pool holds a single pool layer.
-        let (kv, layer) = (layer.kv / packed as usize, LayerAttention { kv: layer.kv % packed as usize, ..*layer });
+        let kv = layer.kv / packed as usize;
+        let layer = LayerAttention { kv: layer.kv % packed as usize, ..*layer };
         self.context.bind()?;
         self.reserve_piece(pool.shape())?;
         let Some((piece, _)) = &self.piece else { unreachable!("allocated by `reserve_piece`") };
@@ -249,7 +252,8 @@ impl Gpu {
         }
         let Some((_, pieces)) = &self.step else { unreachable!("set above") };
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
-        let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
+        let width = shape.q_width();
+        let bytes = rows * shape.q_width() * self.element.size();
         for (i, part) in pieces.iter().enumerate() {
             match pool.is_by_token() {
                 true => self.gathered.copy(&self.responder.stream, pool, kv, &part.from, pool_address(piece)?)?,
@@ -316,9 +320,11 @@ fn split_into_pieces(step: &HeldStep<'_>, blocks: u32, last_id: &mut u64) -> Vec
     // A step without KV still needs one (empty) KV piece, to produce its empty attention results.
     let none = step.runs.is_empty().then_some(step.runs);
     for (first, runs) in step.runs.chunks(blocks as usize).chain(none).enumerate() {
-        let (begin, end) = (first as u32 * blocks, first as u32 * blocks + runs.len() as u32);
+        let begin = first as u32 * blocks;
+        let end = first as u32 * blocks + runs.len() as u32;
         let here = |seq: &AttnSeq| {
-            let (from, to) = (seq.run.clamp(begin, end), (seq.run + seq.runs).clamp(begin, end));
+            let from = seq.run.clamp(begin, end);
+            let to = (seq.run + seq.runs).clamp(begin, end);
             AttnSeq { run: from - begin, runs: to - from, ..*seq }
         };
         *last_id += 1;
@@ -353,7 +359,8 @@ fn all_rows(
     if list.as_ref().is_none_or(|(.., of)| *of != rows) {
         responder.stream.synchronize()?;
         let bytes = (rows + 2) * size_of::<u32>();
-        let (device, mut host) = (GpuMemory::new(context, bytes, "the host tier")?, Pinned::new(context, bytes)?);
+        let device = GpuMemory::new(context, bytes, "the host tier")?;
+        let mut host = Pinned::new(context, bytes)?;
         let words: &mut [u32] = bytemuck::cast_slice_mut(&mut host.bytes_mut()[..bytes]);
         words[0] = rows as u32;
         words[1..=rows].iter_mut().zip(0..).for_each(|(word, row)| *word = row);

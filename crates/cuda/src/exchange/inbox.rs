@@ -58,7 +58,8 @@ impl CudaInboxAllocator {
 
     /// Rounds `bytes` up to the allocation granularity.
     fn round_to_granularity(&self, bytes: usize) -> Result<usize> {
-        let (mut page, properties) = (0, self.properties());
+        let mut page = 0;
+        let properties = self.properties();
         let flags = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
         // SAFETY: writes one integer to `page`.
         unsafe { sys::cuMemGetAllocationGranularity(&mut page, &properties, flags) }
@@ -95,7 +96,8 @@ impl InboxAllocator for CudaInboxAllocator {
         self.context.bind()?;
         let bytes = self.round_to_granularity(size.bytes())?;
         self.check_free_memory(bytes, "an inbox")?;
-        let (mut handle, properties) = (0, self.properties());
+        let mut handle = 0;
+        let properties = self.properties();
         // SAFETY: only allocates, and writes `handle`.
         unsafe { sys::cuMemCreate(&mut handle, bytes, &properties, 0) }
             .result()

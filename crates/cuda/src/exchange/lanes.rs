@@ -163,7 +163,8 @@ impl Lanes {
     /// From now on, peer-mapped steps write queries directly to the creditor's inbox and signal its device.
     pub fn join(&mut self, creditor: InstanceId, peer: PeerInbox) -> Result<()> {
         let Some(lane) = self.open.get_mut(&creditor) else { return Err(no_lane(creditor)) };
-        let (layers, geometry) = (lane.port.words.layers(), *lane.port.outbox.geometry());
+        let layers = lane.port.words.layers();
+        let geometry = *lane.port.outbox.geometry();
         let size = InboxSize { layers, geometry, ring: 0 };
         let device_inbox = lane.port.words.device_inbox().map(|inbox| InboxAddresses::on_device(&**inbox, size));
         lane.joined = Some((MappedInbox::new(&self.context, peer, size)?, device_inbox.unwrap_or(lane.inbox)));
@@ -231,7 +232,8 @@ impl Lanes {
         capturing: bool,
     ) -> Result<()> {
         let lane = self.lane(creditor)?;
-        let (geometry, width) = (lane.port.outbox.geometry(), shape.q_width());
+        let geometry = lane.port.outbox.geometry();
+        let width = shape.q_width();
         assert!(width <= geometry.width(), "query rows are wider than the mailbox's rows");
         assert!(
             !qkv.is_f32() && qkv.cols() >= width && qkv.cols().is_multiple_of(VECTOR),
@@ -249,7 +251,8 @@ impl Lanes {
             q_stride: qkv.cols() as u32,
             width: width as u32,
         };
-        let (max_blocks, runs) = (2 * self.context.properties().multiprocessors as usize, rows * width / VECTOR);
+        let max_blocks = 2 * self.context.properties().multiprocessors as usize;
+        let runs = rows * width / VECTOR;
         let grid = match runs {
             // A single thread block needs no synchronization with others.
             ..=1024 => Grid::new(1, runs.max(1).next_multiple_of(32) as u32),

@@ -100,7 +100,8 @@ impl Responder {
             self.step = step_memory(&self.context, self.capacity)?;
         }
         self.step.reserve(step.runs.len(), 1, &self.stream)?;
-        let (blocks, tokens) = (pool.blocks(), pool.shape().block_tokens);
+        let blocks = pool.blocks();
+        let tokens = pool.shape().block_tokens;
         // The kernels need KV pages in position order, but the debtor lists rBlocks in the order of their loans.
         let runs = sorted_runs(step);
         self.info = self.step.upload_queries(&self.stream, step.seqs, &runs, blocks, tokens)?;

@@ -92,7 +92,8 @@ impl WeightLayout {
             return ins.is_multiple_of(span).then_some(Self { kind, span, scale_bytes: 0, row: ins / span * 128 });
         };
         let form = ins.is_multiple_of(64).then_some(codes.form)?;
-        let (bits, by) = (form.bits as usize, form.shared);
+        let bits = form.bits as usize;
+        let by = form.shared;
         let codes = if form.table.is_some() { 2 + usize::from(form.is_fp4) } else { usize::from(bits == 8) };
         let kind = 2 + 2 * codes + usize::from(by == 16);
         Some(Self { kind, span: 1024 / bits, scale_bytes: form.scale_bytes(128), row: ins.div_ceil(128) * 16 * bits })
@@ -203,7 +204,8 @@ impl GemvChain {
             *clusters = kernel.max_active_clusters(THREADS, CLUSTER)?;
         }
         let pace = PACE * context.properties().memory_bandwidth as f64;
-        let (context, queue) = (context.clone(), Vec::with_capacity(MAX_LAYERS));
+        let context = context.clone();
+        let queue = Vec::with_capacity(MAX_LAYERS);
         Ok(Some(Self {
             context,
             element,
@@ -247,7 +249,8 @@ impl GemvChain {
         }
         (self.kind, self.bucket, self.rows) = (kind, bucket, rows);
         let outs = weight.outs() as u64;
-        let (most, clusters) = (BUCKETS[bucket], self.clusters(stream));
+        let most = BUCKETS[bucket];
+        let clusters = self.clusters(stream);
         // Layers that add to the same output use the same tiling, so that a thread block reads only its own writes.
         let same = self.queue.iter().find(|q| q.linear.out == out.address()).map(|q| q.tiling);
         let mut tiling = Tiling::new(weight, most, end, clusters, same);
@@ -299,7 +302,8 @@ impl GemvChain {
     pub fn run_multi_pass(&mut self, stream: &Stream, op: LinearOp<'_>) -> Result<()> {
         let LinearOp { x, rows, out, .. } = op;
         let size = self.element.size();
-        let (x_row, out_row) = (x.cols() * size, out.cols() * if out.is_f32() { 4 } else { size });
+        let x_row = x.cols() * size;
+        let out_row = out.cols() * if out.is_f32() { 4 } else { size };
         for first in (0..rows).step_by(GEMV_MAX_ROWS) {
             self.flush(stream)?;
             self.push(stream, LinearOp { rows: GEMV_MAX_ROWS, ..op }, None)?;
@@ -320,7 +324,8 @@ impl GemvChain {
         let Some(first) = self.queue.first().copied() else { return Ok(()) };
         let rows = BUCKETS[self.bucket] as u32;
         let most = |f: fn(&Tiling, u32) -> u32| self.queue.iter().map(|q| f(&q.tiling, rows)).max().unwrap_or(0);
-        let (stage, sums) = (most(Tiling::stage), most(Tiling::sums));
+        let stage = most(Tiling::stage);
+        let sums = most(Tiling::sums);
         let stages = ((SHARED - SHARED_LEFT_FREE[self.bucket] - 1024 - sums) / stage).min(STAGES);
         let size = self.element.size();
         let handoff_bytes =
@@ -380,7 +385,9 @@ impl GemvChain {
 /// the weights are not quantized.
 fn maps(element: Element, weight: &Matrix, end: Epilogue, tiling: &Tiling) -> Result<(TensorMap, TensorMap)> {
     let Tiling { tile_units, depth, layout, .. } = *tiling;
-    let (outs, wide, k_steps) = (weight.outs() as u64, layout.row as u64, weight.ins().div_ceil(layout.span) as u64);
+    let outs = weight.outs() as u64;
+    let wide = layout.row as u64;
+    let k_steps = weight.ins().div_ceil(layout.span) as u64;
     let (dims, strides, piece): (&[u64], &[u64], &[u32]) = match end {
         // One TMA box holds features of the gate projection together with the matching up projection features.
         Epilogue::Swiglu => (
@@ -390,13 +397,18 @@ fn maps(element: Element, weight: &Matrix, end: Epilogue, tiling: &Tiling) -> Re
         ),
         _ => (&[64, outs, k_steps], &[wide, 128], &[64, 32 * tile_units, depth]),
     };
-    let (address, swizzle, promotion) = (weight.address(), Swizzle::Bytes128, 128);
+    let address = weight.address();
+    let swizzle = Swizzle::Bytes128;
+    let promotion = 128;
     let weights = TensorMap::new(element, &Tensor { address, dims, strides, box_dims: piece, swizzle, promotion })?;
     let Some(codes) = weight.quantized() else { return Ok((weights, weights)) };
     // The scales of 16 output features and 128 input features are contiguous.
-    let (run, units) = (16 * layout.scale_bytes, outs.div_ceil(16));
-    let (bytes, chunks) = (run as u64, weight.ins().div_ceil(128) as u64);
-    let (elements, deep) = (run as u32 / 2, depth * layout.span as u32 / 128);
+    let run = 16 * layout.scale_bytes;
+    let units = outs.div_ceil(16);
+    let bytes = run as u64;
+    let chunks = weight.ins().div_ceil(128) as u64;
+    let elements = run as u32 / 2;
+    let deep = depth * layout.span as u32 / 128;
     let (dims, strides, piece): (&[u64], &[u64], &[u32]) = match end {
         Epilogue::Swiglu => (
             &[bytes / 2, 2, 1, units / 2, chunks],
@@ -405,7 +417,8 @@ fn maps(element: Element, weight: &Matrix, end: Epilogue, tiling: &Tiling) -> Re
         ),
         _ => (&[bytes / 2, units, chunks], &[bytes, bytes * units], &[elements, 2 * tile_units, deep]),
     };
-    let (address, swizzle) = (codes.scales.address(), Swizzle::None);
+    let address = codes.scales.address();
+    let swizzle = Swizzle::None;
     Ok((weights, TensorMap::new(element, &Tensor { address, dims, strides, box_dims: piece, swizzle, promotion })?))
 }
 
@@ -448,7 +461,8 @@ impl Tiling {
         const TILE: [f64; 2] = [1.0, 0.7];
         let units = if end == Epilogue::Swiglu { weight.outs() / 32 } else { weight.outs().div_ceil(32) };
         let layout = WeightLayout::of(weight)?;
-        let (span, k_steps) = (layout.span, weight.ins().div_ceil(layout.span));
+        let span = layout.span;
+        let k_steps = weight.ins().div_ceil(layout.span);
         let mut best: Option<(f64, Self)> = None;
         for (splits, tile_end) in [1, CLUSTER as usize].into_iter().zip(TILE) {
             let blocks = if splits == 1 { (clusters * CLUSTER) as usize } else { clusters as usize };
@@ -463,14 +477,17 @@ impl Tiling {
                     if tile_units * depth > 8 || stages < splits || stage_bytes > LARGEST_STAGE {
                         continue;
                     }
-                    let (stages, passes) = (stages.div_ceil(splits), units.div_ceil(tile_units).div_ceil(blocks));
+                    let stages = stages.div_ceil(splits);
+                    let passes = units.div_ceil(tile_units).div_ceil(blocks);
                     let bytes = (tile_units * depth) as f64 * f64::from(layout.brick());
                     let stage = (bytes * slowdown + ROWS * (depth * rows * span * 2) as f64) / RATE;
                     // Add half a stage for filling the pipeline.
                     let cost = passes as f64 * (stages as f64 * stage.max(STAGE) + tile_end) + bytes / RATE / 2.0;
                     if best.is_none_or(|(least, _)| cost < least) {
                         let max_block_bytes = (passes * stages * tile_units * depth) as u32 * layout.brick();
-                        let (tile_units, depth, splits) = (tile_units as u32, depth as u32, splits as u32);
+                        let tile_units = tile_units as u32;
+                        let depth = depth as u32;
+                        let splits = splits as u32;
                         best = Some((cost, Self { tile_units, depth, splits, max_block_bytes, layout }));
                     }
                 }

@@ -178,7 +178,9 @@ impl CublasLt {
     pub fn supports(&self, factors: Operands) -> bool {
         // The addresses are arbitrary, because nothing runs.
         let scales = Scales { w: 256, x: 256 };
-        let (rows, outs, ins) = (256, 4096, 4096);
+        let rows = 256;
+        let outs = 4096;
+        let ins = 4096;
         let gemm = Gemm {
             rows,
             outs,
@@ -365,7 +367,8 @@ impl CublasLt {
         algorithm: Option<&sys::cublasLtMatmulAlgo_t>,
         out: u64,
     ) -> std::result::Result<(), CublasError> {
-        let (alpha, beta) = (1.0f32, if gemm.into == OutputMode::AddSingle { 1.0f32 } else { 0.0 });
+        let alpha = 1.0f32;
+        let beta = if gemm.into == OutputMode::AddSingle { 1.0f32 } else { 0.0 };
         let algorithm = algorithm.map_or(std::ptr::null(), std::ptr::from_ref);
         // SAFETY: the descriptors match the memory at these addresses, which the caller of `run` took from allocations
         // that live as long as the device.

@@ -175,7 +175,9 @@ impl Fp8Linear {
     /// [`BLOCK`] output features. A scale spans fewer output features if the tensors' boundaries require it.
     fn load_scales(&self, stream: &Stream, parts: &[RawTensor<'_>], ins: usize, outs: usize) -> Result<Fp8Scales> {
         let mut all = Vec::new();
-        let (mut start, mut shift, mut blockwise) = (0usize, BLOCK.trailing_zeros(), false);
+        let mut start = 0usize;
+        let mut shift = BLOCK.trailing_zeros();
+        let mut blockwise = false;
         for part in parts {
             let Some(scales) = part.scales else { unreachable!("`check_scales` requires scales") };
             let (rows, cols) = scales.block;
@@ -315,7 +317,8 @@ impl Fp8Linear {
             .filter(|path| self.has_passed(*path) && gemm.x_stride.is_multiple_of(8));
         let Some(path) = path else { return Ok(None) };
         let blocks = path == Fp8Path::Blocks;
-        let (rows, pitch) = (gemm.rows, weight.ins().next_multiple_of(BLOCK));
+        let rows = gemm.rows;
+        let pitch = weight.ins().next_multiple_of(BLOCK);
         assert!(rows <= self.max_rows, "FP8 GEMM: too many rows");
         let x = Scales { w: scales.memory.address(), x: scratch.address() + self.codes_bytes(pitch) as u64 };
         let arguments = api::QuantizeRowsFp8 {
@@ -331,7 +334,8 @@ impl Fp8Linear {
         // SAFETY: x holds these rows; scratch for them and their scales was reserved when the matrix was loaded.
         unsafe { self.quantize_activations.launch_pdl(stream, Grid::new(rows, 256), &arguments)? };
         let factors = if blocks { Operands::Blocks } else { Operands::Codes };
-        let (w, codes) = (weight.address(), scratch.address());
+        let w = weight.address();
+        let codes = scratch.address();
         Ok(Some(Gemm { ins: pitch, w, x: codes, x_stride: pitch, factors, scales: x, ..*gemm }))
     }
 

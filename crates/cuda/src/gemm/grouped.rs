@@ -85,8 +85,10 @@ impl GroupedGemm {
 
     /// Chooses an algorithm for GEMMs of about `rows` rows each. Returns false if cuBLASLt has none for this GPU.
     pub fn plan(&mut self, groups: &Groups, rows: usize) -> Result<bool> {
-        let (ins, outs) = (offset_of!(GemmGroups, in_features), offset_of!(GemmGroups, out_features));
-        let (counts, stride) = (offset_of!(GemmGroups, rows), offset_of!(GemmGroups, weight_stride));
+        let ins = offset_of!(GemmGroups, in_features);
+        let outs = offset_of!(GemmGroups, out_features);
+        let counts = offset_of!(GemmGroups, rows);
+        let stride = offset_of!(GemmGroups, weight_stride);
         let shapes = [[ins, outs, stride], [ins, counts, ins], [outs, counts, outs]];
         let plan = MatmulPlan::with_layouts(self.element, &groups.gemm(), shapes, |kind, shape| {
             let [rows, cols, stride] = shape.map(|offset| groups.field(offset));

@@ -49,7 +49,8 @@ impl LinearOp<'_> {
 
     /// Asserts the shapes and dtypes that all kernels rely on.
     pub fn check(&self) {
-        let (Self { x, rows, weight, bias, out, epilogue, .. }, output_width) = (*self, self.output_width());
+        let Self { x, rows, weight, bias, out, epilogue, .. } = *self;
+        let output_width = self.output_width();
         assert!(x.cols() == weight.ins(), "input has {} features, the layer expects {}", x.cols(), weight.ins());
         assert!(
             rows <= x.rows() && rows <= out.rows() && output_width <= out.cols(),

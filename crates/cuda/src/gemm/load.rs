@@ -149,7 +149,8 @@ impl Loader {
         whole: api::RepackQuantized,
     ) -> Result<()> {
         self.send(stream, kernel, tensor, |first, elements| {
-            let (first, strips) = (whole.first + (first / STRIP) as u64, (elements / STRIP) as u32);
+            let first = whole.first + (first / STRIP) as u64;
+            let strips = (elements / STRIP) as u32;
             Arguments::Quantized(api::RepackQuantized { first, strips, ..whole })
         })
     }
@@ -162,7 +163,8 @@ impl Loader {
         tensor: &RawTensor<'_>,
         arguments: impl Fn(usize, usize) -> Arguments,
     ) -> Result<()> {
-        let (elements, dtype) = (tensor.rows * tensor.cols, tensor.dtype);
+        let elements = tensor.rows * tensor.cols;
+        let dtype = tensor.dtype;
         // Pieces are whole conversion tiles, so that every piece of the tensor is as well aligned as the first.
         let step = PIECE / dtype.block_bytes() * dtype.block_len() / TILE * TILE;
         for first in (0..elements).step_by(step) {
@@ -182,7 +184,8 @@ impl Loader {
     /// Waits until all weights are on the GPU, and logs the throughput.
     pub fn finish(self, stream: &Stream) -> Result<()> {
         stream.synchronize()?;
-        let (gb, seconds) = (self.bytes as f64 / 1e9, self.began.elapsed().as_secs_f64());
+        let gb = self.bytes as f64 / 1e9;
+        let seconds = self.began.elapsed().as_secs_f64();
         tracing::info!("weights: {gb:.3} GB in {seconds:.3} s, {:.2} GB/s", gb / seconds);
         if let Some((from, to)) = self.lossy {
             tracing::info!("converted {from} weights to {to} to match the KV cache; --kv-dtype {from} avoids this");
@@ -215,7 +218,8 @@ impl Loader {
     ) -> Result<()> {
         let position = self.reserve(piece.len())?;
         let at = position % STAGING_BYTES;
-        let (staged, from) = (&mut self.staging.bytes_mut()[at..][..piece.len()], self.device.address() + at as u64);
+        let staged = &mut self.staging.bytes_mut()[at..][..piece.len()];
+        let from = self.device.address() + at as u64;
         let parts = staged.par_chunks_mut(COPY_BYTES).zip(piece.par_chunks(COPY_BYTES));
         parts.for_each(|(to, from)| to.copy_from_slice(from));
         self.bytes += piece.len();

@@ -130,7 +130,8 @@ impl QuantizedLinear {
         let outs = check(parts)?;
         let Some(host) = pack_matrix(parts) else { return Err(non_finite_error(&parts[0])) };
         let allocate = |words: &[u32]| GpuMemory::new(&self.context, size_of_val(words), "weights");
-        let (codes, scales) = (allocate(&host.codes)?, allocate(&host.scales)?);
+        let codes = allocate(&host.codes)?;
+        let scales = allocate(&host.scales)?;
         self.upload(stream, &host.codes, &codes, 0)?;
         self.upload(stream, &host.scales, &scales, 0)?;
         let layout = Layout::Quantized(QuantParams { scales, unit: host.unit, form: host.form });

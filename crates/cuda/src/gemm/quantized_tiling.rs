@@ -39,7 +39,8 @@ impl QuantizedTiling {
     fn cycles(&self, blocks: usize) -> usize {
         let is_int4 = self.form.bits == 4 && self.form.table.is_none();
         // Per stage, both warpgroups dequantize and issue 8 wgmmas each. The shorter part overlaps, but not fully.
-        let (dequantize, multiply) = (if is_int4 { 450 } else { 800 }, 8 * HEIGHTS[self.height]);
+        let dequantize = if is_int4 { 450 } else { 800 };
+        let multiply = 8 * HEIGHTS[self.height];
         let stage = dequantize.max(multiply) + dequantize.min(multiply) / 4;
         // Split-K writes the sums and reads them again.
         let epilogue = self.rows() * if self.splits > 1 { 32 } else { 16 };

@@ -132,7 +132,8 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
         return Some((pack_fp8_expert(parts, scaling, element)?, ExpertFormat::Fp8(scaling)));
     }
     let (packing, codes, terms) = pack_parts(parts, true)?;
-    let (mut words, mut all_finite) = (Vec::with_capacity(codes.len() + terms.len()), true);
+    let mut words = Vec::with_capacity(codes.len() + terms.len());
+    let mut all_finite = true;
     let infinite = element.downcast(f32::INFINITY);
     let mut downcast = |x: f32| {
         let bits = element.downcast(x);
@@ -160,7 +161,8 @@ fn pack_fp4_expert(parts: &[RawTensor<'_>], packing: &Packing, codes: &[u32]) ->
     let features = (words.par_chunks_mut(packing.feature_words()), codes.par_chunks(packing.words()), rows);
     features.into_par_iter().for_each(|(to, codes, row)| {
         to[..codes.len()].copy_from_slice(codes);
-        let (scales, blocks): (&mut [u8], _) = (bytemuck::cast_slice_mut(&mut to[codes.len()..]), row.chunks(size));
+        let scales: &mut [u8] = bytemuck::cast_slice_mut(&mut to[codes.len()..]);
+        let blocks = row.chunks(size);
         if packing.form.shared == RUN {
             scales[..4].copy_from_slice(&half_multiplier(row).to_le_bytes());
             scales[NVFP4_HEADER..].chunks_mut(2).zip(blocks).for_each(|(to, block)| to.copy_from_slice(&block[4..6]));
@@ -207,7 +209,8 @@ fn fp8_feature_words(ins: usize, scaling: Fp8Scaling) -> usize {
 
 fn pack_fp8_expert(parts: &[RawTensor<'_>], scaling: Fp8Scaling, element: Element) -> Option<Vec<u32>> {
     const PLANE: usize = CHUNK / 8;
-    let (ins, group) = (parts[0].cols, fp8_group(scaling));
+    let ins = parts[0].cols;
+    let group = fp8_group(scaling);
     let row_words = fp8_feature_words(ins, scaling);
     let mut words = vec![0; parts.iter().map(|part| part.rows).sum::<usize>() * row_words];
     let mut rest = &mut words[..];
@@ -257,9 +260,12 @@ fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32
 /// Packs stacked tensors as one non-expert matrix; `None` if a scale or offset is not finite.
 pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
     let (packing, codes, terms) = pack_parts(parts, false)?;
-    let (form, outs) = (packing.form, parts.iter().map(|part| part.rows).sum::<usize>());
+    let form = packing.form;
+    let outs = parts.iter().map(|part| part.rows).sum::<usize>();
     let unit = packing.unit(largest(&terms, form)?)?;
-    let (groups, bytes, pitch) = (CHUNK / form.shared, form.scale_bytes(CHUNK), outs.next_multiple_of(FEATURES));
+    let groups = CHUNK / form.shared;
+    let bytes = form.scale_bytes(CHUNK);
+    let pitch = outs.next_multiple_of(FEATURES);
     let mut scales = vec![0; packing.chunks * pitch * bytes / 4];
     scales.par_chunks_exact_mut(pitch * bytes / 4).enumerate().for_each(|(chunk, scales)| {
         let features = bytemuck::cast_slice_mut::<u32, u8>(scales).chunks_exact_mut(bytes);
@@ -312,9 +318,12 @@ fn pack_rows(part: &RawTensor<'_>, packing: &Packing, codes: &mut [u32], terms: 
 }
 
 fn pack_row(dtype: DType, bytes: &[u8], packing: &Packing, words: &mut [u32], to: &mut [Terms]) {
-    let (len, shared, planes) = (dtype.block_len(), packing.form.shared, packing.form.bits as usize / 4);
+    let len = dtype.block_len();
+    let shared = packing.form.shared;
+    let planes = packing.form.bits as usize / 4;
     let table = packing.expanded_table(dtype);
-    let (mut codes, mut terms) = ([0u8; 256], [Terms::default(); 256 / RUN]);
+    let mut codes = [0u8; 256];
+    let mut terms = [Terms::default(); 256 / RUN];
     for (block, bytes) in bytes.chunks_exact(dtype.block_bytes()).enumerate() {
         affine::read(dtype, bytes, &mut codes[..len], &mut terms[..len / RUN]);
         if let Some(table) = table {
@@ -325,7 +334,8 @@ fn pack_row(dtype: DType, bytes: &[u8], packing: &Packing, words: &mut [u32], to
         }
         for (i, codes) in codes[..len].as_chunks::<32>().0.iter().enumerate() {
             let run = block * len / 32 + i;
-            let (chunk, step) = (run / 4, run % 4);
+            let chunk = run / 4;
+            let step = run % 4;
             for plane in 0..planes {
                 let words = &mut words[(chunk * planes + plane) * (CHUNK / 8)..][..CHUNK / 8];
                 // One u32 holds four pairs of 4-bit weights; the pairs are `stride` elements apart.

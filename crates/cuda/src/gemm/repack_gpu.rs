@@ -77,7 +77,9 @@ impl Repacker {
 
     /// Loads a matrix, and waits for it, because its scales are stored relative to the largest.
     pub fn load(&mut self, loader: &mut Loader, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        let (outs, ins, packing) = (check(parts)?, parts[0].cols, Packing::of(parts, false).expect("supported"));
+        let outs = check(parts)?;
+        let ins = parts[0].cols;
+        let packing = Packing::of(parts, false).expect("supported");
         let words = |count: usize, what| GpuMemory::new(&self.context, 4 * count, what);
         let codes = Arc::new(words(packing.matrix_words(outs), "weights")?);
         let scales = words(outs.next_multiple_of(FEATURES) * packing.scale_bytes() / 4, "weights")?;
@@ -111,7 +113,9 @@ impl Repacker {
         parts: &[RawTensor<'_>],
         region: Region,
     ) -> Result<Matrix> {
-        let (outs, ins, packing) = (check(parts)?, parts[0].cols, Packing::of(parts, true).expect("supported"));
+        let outs = check(parts)?;
+        let ins = parts[0].cols;
+        let packing = Packing::of(parts, true).expect("supported");
         let bytes = 4 * outs * packing.feature_words();
         assert!(bytes == region.range.len(), "the expert's region has the wrong size");
         if !ins.is_multiple_of(CHUNK) || packing.form.is_fp4 {

@@ -107,7 +107,8 @@ impl Sm90Gemm {
 
     /// Runs `op` with the compute-dtype weights at address `weights`. Returns true if it fused the RMSNorm `next`.
     pub fn run(&mut self, stream: &Stream, op: LinearOp<'_>, weights: u64, next: NextNorm<'_>) -> Result<bool> {
-        let (shape, blocks) = (self.shape(op), self.blocks(stream));
+        let shape = self.shape(op);
+        let blocks = self.blocks(stream);
         let tiling = self.tilings.entry(blocks).or_insert_with(|| TilingCache::new(blocks)).get(shape);
         let halved = op.epilogue == Epilogue::Swiglu || tiling.paired;
         let arguments = Arguments {
@@ -137,7 +138,8 @@ impl Sm90Gemm {
         codes: &QuantParams,
         next: NextNorm<'_>,
     ) -> Result<bool> {
-        let (shape, blocks) = (self.shape(op), self.blocks(stream));
+        let shape = self.shape(op);
+        let blocks = self.blocks(stream);
         let tiling = QuantizedTiling::best(shape, codes.form, blocks);
         let row_bytes = shape.ins.next_multiple_of(128) as u64 * u64::from(codes.form.bits) / 8;
         let weights = Tensor {
@@ -189,8 +191,10 @@ impl Sm90Gemm {
 
     /// The tensor map of a matrix in the compute dtype.
     fn map(&self, address: u64, (rows, cols): (usize, usize), box_rows: usize) -> Result<TensorMap> {
-        let (dims, strides) = (&[cols as u64, rows as u64], &[(cols * self.element.size()) as u64]);
-        let (box_dims, swizzle) = (&[64, box_rows as u32], Swizzle::Bytes128);
+        let dims = &[cols as u64, rows as u64];
+        let strides = &[(cols * self.element.size()) as u64];
+        let box_dims = &[64, box_rows as u32];
+        let swizzle = Swizzle::Bytes128;
         TensorMap::new(self.element, &Tensor { address, dims, strides, box_dims, swizzle, promotion: 128 })
     }
 
@@ -203,7 +207,8 @@ impl Sm90Gemm {
     /// The kernel arguments that do not depend on the tile shape.
     fn layer(&self, op: LinearOp<'_>, splits: usize) -> api::GemmSm90 {
         let LinearOp { counts, rows, weight, bias, out, epilogue, .. } = op;
-        let (sums, width) = (self.split_sums.as_ref().filter(|_| splits > 1), op.output_width());
+        let sums = self.split_sums.as_ref().filter(|_| splits > 1);
+        let width = op.output_width();
         assert!(sums.is_none_or(|sums| splits * rows * width * 4 <= sums.len()), "split-K scratch is too small");
         api::GemmSm90 {
             bias: bias.map_or(0, Vector::address),
@@ -222,7 +227,8 @@ impl Sm90Gemm {
     /// Adds the split-K partial sums, if any, to the residual stream. Returns true if it also applied `next`.
     fn reduce(&self, stream: &Stream, op: LinearOp<'_>, splits: usize, next: NextNorm<'_>) -> Result<bool> {
         let Some(sums) = self.split_sums.as_ref().filter(|_| splits > 1) else { return Ok(false) };
-        let (LinearOp { counts, rows, out, .. }, width) = (op, op.output_width());
+        let LinearOp { counts, rows, out, .. } = op;
+        let width = op.output_width();
         if let Some((norm, normed)) = next {
             assert!(
                 norm.weight.len() == width && normed.cols() == width && rows <= normed.rows(),

@@ -99,7 +99,8 @@ impl Tiling {
     /// Estimated time: a soft maximum of four bottlenecks, plus the epilogues. The rates are fitted on an H200.
     fn microseconds(&self, blocks: usize) -> f64 {
         let [features, rows, stages] = [self.features(), self.rows, self.stages()].map(|count| count as f64);
-        let (tiles, passes) = (self.tiles() as f64, self.tiles().div_ceil(blocks) as f64);
+        let tiles = self.tiles() as f64;
+        let passes = self.tiles().div_ceil(blocks) as f64;
         let slices = self.shape.ins.div_ceil(SLICE * self.splits) as f64;
         let tensor_cores = passes * slices * self.rows.div_ceil(64) as f64 * (features + 5.4) / 850.0;
         // All pipeline stages but one are in flight, with a latency of one microsecond.

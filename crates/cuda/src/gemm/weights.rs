@@ -31,14 +31,16 @@ impl CudaDevice {
             self.linears.quantized().register(&matrix)?;
             return Ok(matrix);
         }
-        let (element, cols) = (self.options.element, width(parts)?);
+        let element = self.options.element;
+        let cols = width(parts)?;
         let memory = self.load_parts(parts, element.suffix(), element.size())?;
         Ok(Matrix::new(memory, elements(parts) / cols.max(1), cols, Layout::Plain))
     }
 
     /// See [`load_expert`](distkv_compute::device::ExpertKernels::load_expert).
     pub(crate) fn expert(&mut self, layer: usize, experts: usize, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        let (element, cols) = (self.options.element, width(parts)?);
+        let element = self.options.element;
+        let cols = width(parts)?;
         let stays_fp8 = cols > 0 && self.options.features.has(Feature::Fp8Experts) && parts.iter().all(is_fp8_expert);
         self.context.bind()?;
         let mut allocate = |bytes| self.moe.slabs().take(layer, experts, bytes);
@@ -118,7 +120,8 @@ impl CudaDevice {
             self.loader = Some(Loader::new(&self.context)?);
         }
         let Self { loader: Some(loader), kernels, stream, linears, .. } = self else { unreachable!("created above") };
-        let (memory, mut at) = (&region.memory, region.range.start / size);
+        let memory = &region.memory;
+        let mut at = region.range.start / size;
         parts.iter().filter(|part| !fp8::is_fp8(part)).try_for_each(distkv_compute::device::fp8::check)?;
         for part in parts {
             let started = if fp8::is_fp8(part) {

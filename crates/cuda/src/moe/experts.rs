@@ -108,7 +108,10 @@ impl Scratch {
     /// The arguments of the routing kernels. `counts` is the address of the number of rows in use.
     fn route(&self, layer: &Experts<Matrix, Vector>, counts: u64) -> api::Route {
         let at = |part: usize| self.assignments.address() + (part * self.rows * self.top_k * 4) as u64;
-        let (picked, source, place, first) = (at(0), at(1), at(2), at(3));
+        let picked = at(0);
+        let source = at(1);
+        let place = at(2);
+        let first = at(3);
         api::Route {
             scores: self.scores.address(),
             bias: layer.router_bias.as_ref().map_or(0, Vector::address),
@@ -246,7 +249,8 @@ impl Moe {
 
     /// Validates `layer`, uploads its weight addresses, and allocates scratch for up to `rows` rows.
     pub fn reserve(&mut self, stream: &Stream, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        let (experts, top_k) = (layer.total, layer.routing.chosen);
+        let experts = layer.total;
+        let top_k = layer.routing.chosen;
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
             return Err(DeviceError::Unsupported("an MoE layer has no experts".into()));
         };
@@ -327,7 +331,8 @@ impl Moe {
         weights: &LayerWeights,
     ) -> Result<bool> {
         let (Some(fp8), Some(scratch)) = (&mut self.fp8, &self.scratch) else { return Ok(false) };
-        let (LayerWeights { gate_up, down, .. }, route) = (weights, &scratch.route(layer, 0));
+        let LayerWeights { gate_up, down, .. } = weights;
+        let route = &scratch.route(layer, 0);
         // `expert_out` stands in for the input and the output, which are as wide and are not accessed.
         let Scratch { activated, expert_out: x, .. } = scratch;
         let held = &Assignments::new(layer, route, rows);
@@ -350,7 +355,8 @@ impl Moe {
         part: impl Fn(&Expert<Matrix, Vector>) -> (&Matrix, Option<&Vector>),
     ) -> Result<ExpertWeights> {
         let all: Vec<(&Matrix, Option<&Vector>)> = layer.experts.iter().map(part).collect();
-        let (form, feature_bytes) = (all[0].0.expert_format(), all[0].0.feature_bytes());
+        let form = all[0].0.expert_format();
+        let feature_bytes = all[0].0.feature_bytes();
         if all.iter().any(|(matrix, _)| matrix.expert_format() != form) {
             return Err(DeviceError::Unsupported("CUDA: one layer's experts differ in quantization format".into()));
         }
@@ -407,7 +413,8 @@ impl Moe {
         let (Some(scratch), Some(addresses)) = (&self.scratch, self.layers.get(&layer.router.address())) else {
             return Err(DeviceError::System("MoE layer was not prepared with reserve_experts".into()));
         };
-        let (experts, top_k) = (layer.total, layer.routing.chosen);
+        let experts = layer.total;
+        let top_k = layer.routing.chosen;
         assert!(
             rows <= scratch.rows && (experts, top_k) == (scratch.experts, scratch.top_k),
             "MoE scratch has the wrong shape"
@@ -443,8 +450,10 @@ impl Moe {
         let route = scratch.route(layer, counts);
         let LayerWeights { gate_up, down, has_fp8_gemm } = addresses;
         let assignments = Assignments::new(layer, &route, rows);
-        let (mut place, mut first) = (route.place, assignments.first);
-        let (activated, gating) = (&scratch.activated, layer.gating);
+        let mut place = route.place;
+        let mut first = assignments.first;
+        let activated = &scratch.activated;
+        let gating = layer.gating;
         let work = MoeOp { x, activated, out, route: &route, held: &assignments, gating, gate_up, down };
         // The GEMV kernels apply a gated activation themselves.
         let may_use_gemv = !self.batch_invariant && gating.has_gate() && adapters.is_none();
@@ -520,7 +529,8 @@ impl Moe {
 
     /// Selects each row's experts and sorts the (row, expert) assignments by expert.
     fn route_and_sort(&self, stream: &Stream, route: &api::Route, rows: usize) -> Result<()> {
-        let (experts, is_grouped) = (route.experts as usize, route.groups > 0);
+        let experts = route.experts as usize;
+        let is_grouped = route.groups > 0;
         if !self.batch_invariant && !is_grouped && rows <= FUSED_ROUTE_LIMITS.0 && experts <= FUSED_ROUTE_LIMITS.1 {
             // SAFETY: the scratch buffers hold `rows` rows and their expert assignments, as checked; `first` has
             // `experts + 1` entries.

@@ -160,7 +160,9 @@ impl Fp8Experts {
     /// Prepares for layers like `op`, with up to as many rows, and makes cuBLASLt load its kernels, which it must not do
     /// in a step. `op.route.first` must hold zeros. Returns false if cuBLASLt has no such GEMM.
     pub fn reserve(&mut self, stream: &Stream, op: &MoeOp<'_>, outputs: [&Buffer; 2]) -> Result<bool> {
-        let (context, experts, projections) = (stream.context(), op.held.experts, Projection::both(op, outputs));
+        let context = stream.context();
+        let experts = op.held.experts;
+        let projections = Projection::both(op, outputs);
         let library = match &mut self.library {
             Some(library) => library,
             none => {
@@ -204,11 +206,13 @@ impl Fp8Experts {
     pub fn run(&mut self, stream: &Stream, op: &MoeOp<'_>, outputs: [&Buffer; 2]) -> Result<(u64, u64)> {
         assert!(op.x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
         let library = self.library.as_mut().expect("the layer is reserved");
-        let (experts, projections) = (op.held.experts, Projection::both(op, outputs));
+        let experts = op.held.experts;
+        let projections = Projection::both(op, outputs);
         let rows = padded_rows(op.assignments(), experts);
         let fits = |of: &Projection<'_>| rows <= of.out.rows() && rows * of.blocks() * BLOCK <= library.codes.len();
         assert!(projections.iter().all(fits), "the FP8 GEMM scratch is too small");
-        let (arguments, [gate_up, down]) = (library.arguments(op, &projections), library.groups(experts, &projections));
+        let arguments = library.arguments(op, &projections);
+        let [gate_up, down] = library.groups(experts, &projections);
         let grid = |rows: usize, of: &Groups| Grid::new((rows * of.ins / RUN).div_ceil(THREADS), THREADS as u32);
         // SAFETY: `reserve` sized the buffers for these widths and at least as many rows, and `plan` describes them to
         // cuBLASLt. `gather` lets no kernel start before `plan` has finished.

@@ -157,13 +157,16 @@ impl MoeGemv {
             return Ok(false);
         }
         let properties = self.context.properties();
-        let (available, max_blocks) = ((properties.shared_memory - FIXED_SHARED) as usize, stream.usable_sms());
-        let ((gates, items), downs) = (op.gate_up_tiling(available), op.down_tiling(available, max_blocks));
+        let available = (properties.shared_memory - FIXED_SHARED) as usize;
+        let max_blocks = stream.usable_sms();
+        let (gates, items) = op.gate_up_tiling(available);
+        let downs = op.down_tiling(available, max_blocks);
         let down_bytes = downs.bytes + op.output_bytes(downs.tile);
         if down_bytes > available {
             return Ok(false);
         }
-        let (blocks, tiles) = (items.min(max_blocks), op.out.cols().div_ceil(downs.tile));
+        let blocks = items.min(max_blocks);
+        let tiles = op.out.cols().div_ceil(downs.tile);
         let [gate, down] = self.arguments(op, [(gates, blocks), (downs, tiles.min(max_blocks))]);
         let first = self.gate.for_weights(op.gate_up).with_shared(gates.bytes as u32);
         let second = if op.is_part() { &self.down_part } else { &self.down };

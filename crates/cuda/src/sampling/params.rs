@@ -55,7 +55,8 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
     let entries: &mut [SampleEntry] = bytemuck::cast_slice_mut(entries);
     params.fill(SampleRow { top_p: 1.0, repetition: 1.0, ..SampleRow::zeroed() });
     counts.fill(NONE);
-    let (mut used, mut masks) = (0, 0);
+    let mut used = 0;
+    let mut masks = 0;
     for request in requests {
         masks += u32::from(request.allowed.is_some());
         let count = fold(request.seen, request.bias, &mut entries[used..]);

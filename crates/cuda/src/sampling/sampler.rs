@@ -286,7 +286,8 @@ impl GpuSampler {
         let max_rows = self.max_rows;
         for (row, logprobs) in self.pending.drain(..) {
             let row = row as usize;
-            let (token, flag) = (words[row], words[max_rows + row]);
+            let token = words[row];
+            let flag = words[max_rows + row];
             let top = |n: u32| {
                 let tokens = &words[3 * max_rows + row * TOP..][..n as usize];
                 let values = &words[(3 + TOP) * max_rows + row * TOP..][..n as usize];

@@ -93,7 +93,8 @@ impl Creditor {
         stats: Arc<CreditorStats>,
         gate_timeout: Duration,
     ) -> Self {
-        let (lanes, (offered, mapping, echo, stores, events)) = (creditor::Creditor::new(loans), Default::default());
+        let lanes = creditor::Creditor::new(loans);
+        let (offered, mapping, echo, stores, events) = Default::default();
         Self {
             transport,
             kernel,
@@ -139,7 +140,8 @@ impl Creditor {
     /// to do.
     pub fn poll(&mut self) -> distkv_fabric::Result<bool> {
         self.acknowledge_stores();
-        let (mut events, mut is_busy) = (std::mem::take(&mut self.events), false);
+        let mut events = std::mem::take(&mut self.events);
+        let mut is_busy = false;
         events.append(&mut self.stores.deferred);
         self.transport.poll(&mut |event| events.push(event.into()))?;
         for event in events.drain(..) {
@@ -193,7 +195,8 @@ impl Creditor {
         if let Some(echoed) = self.echo.handle_notify(&mut *self.transport, peer, notify) {
             return self.check_sent(peer, echoed);
         }
-        let (received_ns, lane) = (monotonic_ns(), self.lanes.lane(peer));
+        let received_ns = monotonic_ns();
+        let lane = self.lanes.lane(peer);
         let (slot, header) = match (SlotNotify::decode(notify), lane) {
             (Some(SlotNotify::Query(slot)), Some(lane)) if usize::from(slot) < SLOTS => {
                 (slot, SlotHeader::decode(&lane.link.inbox.header(slot)))
@@ -242,7 +245,8 @@ impl Creditor {
             return self.close(peer, &Refusal::Violation("a direct step on a lane that is not mapped"));
         }
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let (plan, layers) = (lane.plan(), lane.layers().len() as u64);
+        let plan = lane.plan();
+        let layers = lane.layers().len() as u64;
         let step = HeldStep { id: lane.link.plan_id, seqs: &plan.seqs, runs: &plan.runs };
         if let Err(error) = self.kernel.enqueue_step(peer.0, lane.pool_view(), &step) {
             // Closing the lane ends the wait of the debtor's GPU.
@@ -298,7 +302,8 @@ fn attend(
         if len > outbox.geometry().stride() || writer.row_buffer().is_some() || header.peer_mapped {
             return Err(DeviceError::Unsupported("the selected keys do not fit the lane's mailbox".into()));
         }
-        let (tokens, at) = (runs.iter().map(|run| run.block), outbox.geometry().offset(slot) + HEADER);
+        let tokens = runs.iter().map(|run| run.block);
+        let at = outbox.geometry().offset(slot) + HEADER;
         pool.gather(layer.kv, tokens, outbox.memory(), at).map_err(|error| DeviceError::System(error.to_string()))?;
         return Ok(len);
     }
@@ -314,7 +319,8 @@ fn attend(
         // The debtor's GPU has written the queries into this GPU's inbox, and this GPU writes the partial into its.
         kernel.attend_joined(writer.peer.0, (slot.into(), &layer), pool, &step)?;
     } else {
-        let (queries, partials) = (inbox.body(slot, layout.bytes(plan.rows)), outbox.body_mut(slot, len - HEADER));
+        let queries = inbox.body(slot, layout.bytes(plan.rows));
+        let partials = outbox.body_mut(slot, len - HEADER);
         kernel.micro_attention(&layer, pool, &step, SlotBody { dtype: layout.dtype, queries, partials })?;
     }
     Ok(len)

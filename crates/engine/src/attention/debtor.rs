@@ -156,7 +156,8 @@ impl<D: Device> LayerHook<D> for Debtor {
     }
 
     fn local_done(&mut self, layer: usize, device: &mut D, o: &mut D::Buffer, lse: &mut D::Buffer) {
-        let (started, is_running) = (Instant::now(), !device.is_capturing());
+        let started = Instant::now();
+        let is_running = !device.is_capturing();
         let mut has_waited = false;
         if is_running {
             self.mark_layer(layer);
@@ -164,7 +165,8 @@ impl<D: Device> LayerHook<D> for Debtor {
             self.sparse.attend_gathered(&mut self.lanes, &mut self.config, layer, self.pool.shape(), &self.stats);
             self.execute_actions();
         }
-        let (arrived, mut has_merged) = (Instant::now(), false);
+        let arrived = Instant::now();
+        let mut has_merged = false;
         // A lost creditor is no longer among these. The scheduler discards the rows that needed its keys.
         for (creditor, _) in self.lanes.queried() {
             device.merge_partials(&self.config.layers[layer].heads, creditor, layer, o, lse);
@@ -215,7 +217,8 @@ impl Debtor {
     /// Tells each creditor which of its blocks the step attends to, unless it knows. True on the step's first call.
     fn send_plans(&mut self, is_graph: bool) -> bool {
         let is_first = self.lanes.send_plans(is_graph, |link, bytes| {
-            let (transport, defer) = (link.transport, |event| self.deferred.push((link.transport, event)));
+            let transport = link.transport;
+            let defer = |event| self.deferred.push((link.transport, event));
             let send = |transport: &mut dyn Transport| transport.send(link.writer.peer, bytes);
             post_with_patience(&mut *self.transports[transport], self.config.deadline, defer, send)
                 .map_err(LaneError::io)
@@ -232,7 +235,8 @@ impl Debtor {
             let posted_ns = monotonic_ns();
             let Post { link, key, slot, header } = lane.post(layer as u32, posted_ns);
             link.relayed = link.relayed.wrapping_add(1);
-            let (transport, outbox) = (&mut *self.transports[link.transport], &*link.port.outbox);
+            let transport = &mut *self.transports[link.transport];
+            let outbox = &*link.port.outbox;
             let query_bytes = outbox.geometry().row_layout(head_dim).query_bytes(header.rows as usize);
             let len = if header.gathers { HEADER } else { query_bytes };
             let defer = |event| self.deferred.push((link.transport, event));
@@ -249,9 +253,11 @@ impl Debtor {
 
     /// Polls until every queried creditor has replied or is lost. Returns false if all had replied already.
     fn await_partials(&mut self) -> bool {
-        let (started, mut has_waited) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_waited = false;
         while let Some((creditor, lane)) = self.lanes.awaited() {
-            let (transport, elapsed) = (lane.link.transport, started.elapsed());
+            let transport = lane.link.transport;
+            let elapsed = started.elapsed();
             let has_departed = || self.leased.contains(&creditor) && self.config.leases.until(creditor).is_none();
             if elapsed > self.config.deadline {
                 self.lanes.time_out_partials();
@@ -302,7 +308,8 @@ impl Debtor {
     }
 
     fn handle_event(&mut self, transport: usize, event: OwnedEvent) {
-        let (now, peer) = (self.now(), event.peer());
+        let now = self.now();
+        let peer = event.peer();
         let lane = self.lanes.find(|link| link.writer.peer == peer && link.transport == transport);
         match (event, lane.map(|(creditor, _)| creditor)) {
             (OwnedEvent::Notified(_, notify), Some(creditor)) => self.handle_partial(creditor, notify),
@@ -319,7 +326,8 @@ impl Debtor {
     /// A creditor has written to the inbox. If that is the awaited partial, the device may merge it.
     fn handle_partial(&mut self, creditor: InstanceId, notify: Notify) {
         let Some((_, lane)) = self.lanes.find(|link| link.creditor == creditor) else { return };
-        let (arrived_ns, port) = (monotonic_ns(), &lane.link.port);
+        let arrived_ns = monotonic_ns();
+        let port = &lane.link.port;
         let slot = match SlotNotify::decode(notify) {
             Some(SlotNotify::Partial(slot)) if usize::from(slot) < SLOTS => slot,
             _ => return self.lanes.lose(creditor, LaneError::Violation("an unexpected notification")),
@@ -460,7 +468,8 @@ impl Debtor {
     fn await_direct_lanes<D: Device>(&mut self, device: &mut D) {
         let is_direct = |lane: &Lane<DebtorEnd>| lane.is_used() && lane.is_direct();
         let is_pending = |lane: &Lane<DebtorEnd>| is_direct(lane) && !lane.link.port.words.is_passed();
-        let (mut spins, mut progress) = (0, (0, Instant::now()));
+        let mut spins = 0;
+        let mut progress = (0, Instant::now());
         while self.lanes.lanes().any(|(_, lane)| is_pending(lane)) {
             if !spin(&mut spins) {
                 continue;

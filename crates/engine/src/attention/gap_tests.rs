@@ -51,7 +51,8 @@ fn blocks_after_a_row_are_not_attended_to() {
             QueryDtype::F32.each(&partials, |_, value| o.push(value));
             let lse = o.split_off(q.len());
             for (i, (q, o)) in q.chunks(16).zip(o.chunks(16)).enumerate() {
-                let (row, head) = (position + (i / shape.heads) as u32, i % shape.heads);
+                let row = position + (i / shape.heads) as u32;
+                let head = i % shape.heads;
                 let mut expected = [0.0; 16];
                 let all = reference::attention_head(q, &shape, row, window, 0, &pool, head / 2, &runs, &mut expected);
                 let seen: Vec<KvRun> = runs.iter().filter(|r| r.position <= row).copied().collect();

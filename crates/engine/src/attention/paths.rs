@@ -183,7 +183,9 @@ mod tests {
 
     #[test]
     fn a_creditor_is_priced_by_the_path_that_its_lane_has() {
-        let (table, one, us) = (PathTable::default(), InstanceId(1), Duration::from_micros);
+        let table = PathTable::default();
+        let one = InstanceId(1);
+        let us = Duration::from_micros;
         let path =
             |transport, time| PathEntry { transport, cost: Ok(PathCost { exchange: us(time), bytes_per_s: 1e9 }) };
         let lane = |transport| Some(LaneEntry { transport, direct: false, device_memory: false });
@@ -206,7 +208,8 @@ mod tests {
     #[test]
     fn a_failed_path_is_retried_with_exponential_backoff() {
         let table = PathTable::default();
-        let (one, other) = (InstanceId(1), InstanceId(2));
+        let one = InstanceId(1);
+        let other = InstanceId(2);
         let due = |now| table.next_due(vec![(one, ()), (other, ())], now).map(|(creditor, ())| creditor);
         let path = |cost| vec![PathEntry { transport: "verbs", cost }];
         let works = PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 };

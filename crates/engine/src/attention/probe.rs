@@ -115,7 +115,8 @@ pub fn measure(
     let region = transport.register(&memory, Access::RemoteWrite).map_err(LaneError::io)?;
     let measured = transport.remote_key(region).and_then(|key| transport.connect(address, &hello(&key)));
     let measured = measured.map_err(LaneError::io).and_then(|peer| {
-        let (until, events) = (Instant::now() + limit, VecDeque::new());
+        let until = Instant::now() + limit;
+        let events = VecDeque::new();
         let mut probe = Probe { transport: &mut *transport, peer, region, until, stop, events };
         let cost = probe.run();
         transport.disconnect(peer);
@@ -169,7 +170,8 @@ impl Probe<'_> {
     /// The next event of the connection. It sleeps while waiting if `may_sleep`, and otherwise spins for accuracy.
     fn next(&mut self, may_sleep: bool) -> Result<OwnedEvent, LaneError> {
         loop {
-            let (peer, events) = (self.peer, &mut self.events);
+            let peer = self.peer;
+            let events = &mut self.events;
             if events.is_empty() {
                 self.transport.poll(&mut |event| events.push_back(event.into())).map_err(LaneError::io)?;
                 events.retain(|event| event.peer() == peer);
@@ -201,12 +203,14 @@ mod tests {
     #[test]
     fn a_path_is_measured_by_exchanges() {
         for kind in [Kind::Loopback, Kind::Tcp, Kind::Shm] {
-            let (mut debtor, mut creditor) = (bind(kind), bind(kind));
+            let mut debtor = bind(kind);
+            let mut creditor = bind(kind);
             let address = creditor.address();
             let done = AtomicBool::new(false);
             let cost = std::thread::scope(|scope| {
                 scope.spawn(|| {
-                    let (mut echo, mut events) = (Echo::default(), Vec::<OwnedEvent>::new());
+                    let mut echo = Echo::default();
+                    let mut events = Vec::<OwnedEvent>::new();
                     while !done.load(Ordering::Acquire) {
                         creditor.poll(&mut |event| events.push(event.into())).unwrap();
                         for event in events.drain(..) {

@@ -66,7 +66,9 @@ impl SlotWriter {
     ) -> distkv_fabric::Result<()> {
         let (SlotNotify::Query(slot) | SlotNotify::Partial(slot)) = notify;
         let mut write = |(local, from): (RegionId, usize), (remote, to): (&RemoteKey, usize), len: usize, notify| {
-            let (local_offset, remote_offset, len) = (from as u64, to as u64, len as u64);
+            let local_offset = from as u64;
+            let remote_offset = to as u64;
+            let len = len as u64;
             transport.write(self.peer, Write { local, local_offset, len, remote, remote_offset, notify })
         };
         if let Some(GpuDirect { buffer, region, peer: Some((key, layout)) }) = &self.gpudirect {

@@ -123,7 +123,8 @@ impl<'a, D: Device> ByHand<'a, D> {
 
     /// Runs a step of the prediction head for `rows` sequences, at their first position.
     pub fn head(&mut self, rows: usize, kind: StepKind) -> Result<()> {
-        let (slots, mut runs) = (Vec::from_iter((0..rows).map(|row| self.slot(row, 0))), Vec::new());
+        let slots = Vec::from_iter((0..rows).map(|row| self.slot(row, 0)));
+        let mut runs = Vec::new();
         let seq = |row: usize| {
             let (run, runs) = self.runs(row, usize::from(kind == StepKind::Draft), &mut runs);
             AttnSeq { row: row as u32, rows: 1, position: 0, run, runs }
@@ -152,11 +153,13 @@ impl<'a, D: Device> ByHand<'a, D> {
 
     /// Runs a step with greedy sampling, or up to the logits if the device leaves sampling to the host.
     fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
-        let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
+        let rows = input.logit_rows.len();
+        let vocab = self.model.config().vocab;
         let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
         let greedy = sampler.device_params(0, vocab);
         let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..greedy }).collect();
-        let (logits, sampled) = (&mut self.logits[..rows * vocab], &mut self.sampled);
+        let logits = &mut self.logits[..rows * vocab];
+        let sampled = &mut self.sampled;
         let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
         let feeds_head =
             self.model.config().head_kind() == Some(HeadKind::OwnKv) && input.seqs.len() < input.tokens.len();

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn summaries_that_the_engine_has_not_read_take_one_place_in_its_inbox() {
-        let (latest, with_free) = (LatestSlack::default(), |free| Lendable { free, ..Lendable::default() });
+        let latest = LatestSlack::default();
+        let with_free = |free| Lendable { free, ..Lendable::default() };
         assert_eq!((0..100).filter_map(|free| latest.update(with_free(free))).count(), 1);
         assert_eq!(latest.take(), Some(with_free(99)));
         assert!(latest.update(with_free(99)).is_some());
@@ -162,7 +163,8 @@ mod tests {
             let loan = HeldLoan::new(InstanceId(creditor), LoanId(loan), 0, Vec::new(), Vec::new());
             GrantedLoan { loan, addresses: Vec::new(), same_host: true }
         };
-        let ((commands, inbox), (control, actions)) = (channel(), channel());
+        let (commands, inbox) = channel();
+        let (control, actions) = channel();
         commands.send(Command::Wake).unwrap();
         commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
         commands.send(Command::Stop).unwrap();
@@ -187,7 +189,8 @@ mod tests {
             label: Default::default(),
             adapter: None,
         };
-        let ((commands, inbox), (control, _actions)) = (channel(), channel());
+        let (commands, inbox) = channel();
+        let (control, _actions) = channel();
         let (submission, mut stream) = Submission::new(request);
         commands.send(Command::Submit(submission)).unwrap();
         commands.send(Command::Stop).unwrap();

@@ -76,7 +76,8 @@ impl EngineRequest {
         }
         let mut rest = &self.prompt[..];
         let input = |span: &InputSpan| {
-            let (tokens, second_segment) = (rest.split_off(..span.tokens as usize)?, span.second_segment);
+            let tokens = rest.split_off(..span.tokens as usize)?;
+            let second_segment = span.second_segment;
             let second_segment = second_segment.map(|at| at as usize);
             Some(Input { tokens: tokens.into(), second_segment, prompt_tokens: span.prompt_tokens as usize })
         };

@@ -19,12 +19,14 @@ pub type DraftTap = Box<dyn FnMut(SeqId, usize, usize, &[f32]) + Send>;
 impl<B: Backend> Worker<B> {
     /// A device that samples passes each draft to the next step by itself, and the host reads them all at the end.
     pub(super) fn run_head_steps(&mut self, iteration: &mut Iteration) -> Result<(), StepError> {
-        let (_head, drafts) = (range(c"draft"), iteration.batch.draft_steps());
+        let _head = range(c"draft");
+        let drafts = iteration.batch.draft_steps();
         (0..drafts.start).try_for_each(|index| self.run_head_step(iteration, index))?;
         if drafts.is_empty() {
             return Ok(());
         }
-        let (started, is_on_device) = (Instant::now(), B::Device::SAMPLES_ON_DEVICE && self.draft_tap.is_none());
+        let started = Instant::now();
+        let is_on_device = B::Device::SAMPLES_ON_DEVICE && self.draft_tap.is_none();
         for (index, depth) in drafts.clone().zip(0..) {
             self.run_head_step(iteration, index)?;
             match is_on_device {
@@ -54,7 +56,8 @@ impl<B: Backend> Worker<B> {
 
     /// Logits that are not finite give token 0, which verification then rejects.
     fn choose_on_host(&mut self, batch: &mut Batch, index: usize, depth: usize) -> Result<(), StepError> {
-        let (items, vocab) = (&batch.head_steps[index].items, self.backend.own().model.config().vocab);
+        let items = &batch.head_steps[index].items;
+        let vocab = self.backend.own().model.config().vocab;
         let logits = &mut self.outputs.logits;
         logits.resize(logits.len().max(items.len() * vocab), 0.0);
         self.backend.read_draft_logits(items.len(), logits)?;

@@ -36,7 +36,8 @@ impl HostLoads {
     /// Starts a load. With `overlap`, and if the host tier has all its blocks, the result is returned at once, and
     /// [`order_step`](Self::order_step) must precede each step. Otherwise [`poll`](Self::poll) returns it.
     pub fn start(&mut self, load: Load, overlap: bool) -> Result<Option<Loaded>, MemoryError> {
-        let (ticket, wanted) = (load.ticket, load.blocks.clone());
+        let ticket = load.ticket;
+        let wanted = load.blocks.clone();
         // The transfer references its sources, so the blocks that it will find are known from the start.
         let Some(copy) = self.service.load(load, Box::new(drop)) else {
             return Ok(Some(Loaded { ticket, found: vec![false; wanted.len()] }));
@@ -109,7 +110,8 @@ mod tests {
         host.write(host.offset(1, source.index), &[7; 32]).unwrap();
         host.cache().insert(chain.names()[1], source);
         host.cache().release(source);
-        let (instance, pools) = (InstanceId(1), vec![main.clone(), host.clone()]);
+        let instance = InstanceId(1);
+        let pools = vec![main.clone(), host.clone()];
         let parts = ServiceParts {
             instance,
             transports: Vec::new(),

@@ -83,11 +83,14 @@ pub(super) struct Images {
 impl Images {
     /// The decoding threads wake the engine through its `inbox`.
     pub fn start(ImageParts { vision, tower }: ImageParts, inbox: SyncSender<Command>) -> std::io::Result<Self> {
-        let ((files, undecoded), (decoded, results)) = (channel::<(Key, ImageFile)>(), channel());
+        let (files, undecoded) = channel::<(Key, ImageFile)>();
+        let (decoded, results) = channel();
         let undecoded = Arc::new(Mutex::new(undecoded));
         for _ in 0..decoding_threads() {
-            let (undecoded, decoded, vision, inbox) =
-                (undecoded.clone(), decoded.clone(), vision.clone(), inbox.clone());
+            let undecoded = undecoded.clone();
+            let decoded = decoded.clone();
+            let vision = vision.clone();
+            let inbox = inbox.clone();
             let next = move || undecoded.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
             std::thread::Builder::new().name("images".into()).spawn(move || {
                 for (key, file) in std::iter::from_fn(next) {
@@ -151,7 +154,8 @@ impl Images {
     /// Passes a decoded image to the tower, and further ones to the decoding threads. Returns true if the tower has work.
     pub fn poll(&mut self) -> Result<bool, Failure> {
         self.results.try_iter().for_each(|(key, decoded)| self.decoding.finish(key, decoded));
-        let (missing, upcoming) = (self.missing_images(), self.upcoming_images());
+        let missing = self.missing_images();
+        let upcoming = self.upcoming_images();
         let is_in = |images: &[WantedImage], key| images.iter().any(|image| image.key == key);
         self.encoding = self.encoding.filter(|key| is_in(&missing, *key));
         while self.decoding.take(|key| !is_in(&missing, key) && !is_in(&upcoming, key)).is_some() {}
@@ -162,7 +166,8 @@ impl Images {
             self.encoding = Some(key);
         }
         for (at, &WantedImage { key, seq, index }) in missing.iter().chain(&upcoming).enumerate() {
-            let (file, is_missing) = (&self.prompts[&seq].images[index].file, at < missing.len());
+            let file = &self.prompts[&seq].images[index].file;
+            let is_missing = at < missing.len();
             let is_encoded = || self.recent.iter().any(|(known, _)| *known == key);
             if self.encoding == Some(key) || self.decoding.has(key) || is_encoded() {
                 continue;
@@ -195,7 +200,8 @@ impl Images {
 
     /// Runs the tower for at least one piece, and for as long as the next is likely to end within `slice`.
     pub fn encode(&mut self, slice: Duration) -> Result<(), Failure> {
-        let (started, mut longest) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut longest = Duration::ZERO;
         while let Some(key) = self.encoding.filter(|_| longest.is_zero() || started.elapsed() + longest <= slice) {
             let begun = Instant::now();
             let Some(finished) = self.tower.advance().transpose() else {

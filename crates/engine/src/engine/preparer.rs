@@ -52,7 +52,8 @@ impl Preparer {
     ) -> std::io::Result<Self> {
         let (jobs, queue) = sync_channel(capacity);
         let preparer = Self { inbox, jobs, backlog: Arc::default() };
-        let (inbox, backlog) = (preparer.inbox.clone(), preparer.backlog.clone());
+        let inbox = preparer.inbox.clone();
+        let backlog = preparer.backlog.clone();
         let preparation = Preparation { naming, speculates, recent: VecDeque::new() };
         std::thread::Builder::new().name("prompts".into()).spawn(move || preparation.run(&queue, &inbox, &backlog))?;
         Ok(preparer)

@@ -124,7 +124,8 @@ impl Clients {
         outputs: mpsc::UnboundedSender<EngineOutput>,
         cancelled: Arc<AtomicBool>,
     ) {
-        let (EngineRequest { sampling, resume, stop_tokens, .. }, prompt) = (request, request.penalized());
+        let EngineRequest { sampling, resume, stop_tokens, .. } = request;
+        let prompt = request.penalized();
         let constraint = sampling.constraint.clone();
         let client = Client {
             outputs,

@@ -55,7 +55,9 @@ impl ResultPlan {
         sampler: SampledBy,
         vocab: usize,
     ) -> (Self, Vec<SampleRequest<'a>>) {
-        let (mut plan, mut requests, mut on_device) = (Self::default(), Vec::new(), Vec::new());
+        let mut plan = Self::default();
+        let mut requests = Vec::new();
+        let mut on_device = Vec::new();
         for item in batch.items.iter().filter(|item| !item.logits.is_empty()) {
             let mut on_host = if sampler == SampledBy::Tapped { item.logits.clone() } else { 0..0 };
             if let Some(sequence) = scheduler.get(item.seq).filter(|_| clients.scores(item)) {
@@ -83,7 +85,8 @@ impl ResultPlan {
 
     /// The part of a step's results that belongs to `item`.
     pub fn computed<'a>(&self, item: &BatchItem, outputs: &'a mut StepOutputs, vocab: usize) -> Computed<'a> {
-        let (on_host, token_rows) = (find(&self.logits, &item.logits), token_rows(item));
+        let on_host = find(&self.logits, &item.logits);
+        let token_rows = token_rows(item);
         let mut take = |rows: Range<u32>| {
             let tokens = outputs.tokens[find(&self.sampled, &rows)].iter_mut();
             Vec::from_iter(tokens.map(|it| SampledToken { token: it.token, logprobs: it.logprobs.take() }))

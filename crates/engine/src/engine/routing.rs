@@ -81,7 +81,10 @@ impl Recording {
 
     /// Returns the rows that the client lacks, and caches those of the whole blocks of `tokens`.
     pub fn report(&mut self, tokens: &SequenceTokens, cache: &mut RoutingCache) -> EngineOutput {
-        let (end, width, size, first) = (self.end(cache), cache.width, cache.block_tokens, self.first);
+        let end = self.end(cache);
+        let width = cache.width;
+        let size = cache.block_tokens;
+        let first = self.first;
         let at = |position: usize| (position - first) * width;
         let output = EngineOutput::Routing {
             offset: (self.reported - self.from) * width,

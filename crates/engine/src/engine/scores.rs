@@ -31,7 +31,8 @@ pub(super) fn of_step(
     computed: &mut Computed<'_>,
     vocab: usize,
 ) -> Result<(usize, Vec<TokenLogprobs>), SampleError> {
-    let ((first, next), alternatives) = (scored(item, sequence), sequence.params.prompt_logprobs.unwrap_or(0));
+    let (first, next) = scored(item, sequence);
+    let alternatives = sequence.params.prompt_logprobs.unwrap_or(0);
     let of_device = |row: SampledToken| row.token.and(row.logprobs).map(Into::into).ok_or(SampleError::NotFinite);
     let rows: Result<_, _> = match computed.scores.take() {
         Some(scores) => scores.into_iter().map(of_device).collect(),

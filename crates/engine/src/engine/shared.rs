@@ -58,22 +58,26 @@ impl Shared {
 
     /// True if the instance could once hold a longer context than it can now, even with the memory that will come back.
     pub fn has_lost_memory(&self) -> bool {
-        let (capacity, lendable) = (self.capacity(), self.lock_lendable());
+        let capacity = self.capacity();
+        let lendable = self.lock_lendable();
         let longest = |blocks| Capacity { lendable: Some(blocks), ..capacity }.tokens().min(self.max_model_len);
         let avoided: usize = lendable.avoided.iter().map(|creditor| creditor.blocks).sum();
         longest(lendable.cap + lendable.away + avoided) < longest(self.peak_lendable.load(Ordering::Acquire))
     }
 
     fn capacity(&self) -> Capacity {
-        let (local, block_tokens) = (self.pool.blocks() as usize, self.pool.shape().block_tokens as usize);
+        let local = self.pool.blocks() as usize;
+        let block_tokens = self.pool.shape().block_tokens as usize;
         Capacity { local, lendable: Some(self.lock_lendable().cap), groups: self.local_groups, block_tokens }
     }
 
     fn check_fits(&self, request: &EngineRequest) -> Result<(), Rejected> {
-        let (tokens, is_new) = (request.prompt.len() + request.resume.len() + 1, request.resume.is_empty());
+        let tokens = request.prompt.len() + request.resume.len() + 1;
+        let is_new = request.resume.is_empty();
         // An embedding has no output, so its prompt may fill the context.
         let max_len = self.max_model_len.saturating_add((request.max_tokens == 0).into());
-        let (capacity, lendable) = (self.capacity(), self.lock_lendable());
+        let capacity = self.capacity();
+        let lendable = self.lock_lendable();
         let closed = if is_new { lendable.retiring } else { 0 };
         let open = Capacity { lendable: Some(lendable.cap - closed), ..capacity };
         match open.unavailable(tokens, lendable.away + closed, &lendable.avoided).filter(|_| tokens <= max_len) {
@@ -98,7 +102,8 @@ impl Shared {
             }
             checked => checked?,
         }
-        let (tenant, weights) = (request.flow.tenant, self.lock_stats().weights);
+        let tenant = request.flow.tenant;
+        let weights = self.lock_stats().weights;
         self.lock_queue().send(tenant, is_resumed, || self.preparer.send(submission, weights))
     }
 }

@@ -119,8 +119,10 @@ impl<B: Backend> Engine<B> {
     /// Starts the engine's thread.
     pub fn start(config: EngineConfig, backend: B, parts: Parts) -> Result<Running, DeviceError> {
         let (commands, inbox) = sync_channel(INBOX);
-        let (draining, lost) = (Arc::new(AtomicBool::new(false)), Lost::default());
-        let (Own { device, model, pool, .. }, properties) = (backend.own(), backend.properties());
+        let draining = Arc::new(AtomicBool::new(false));
+        let lost = Lost::default();
+        let Own { device, model, pool, .. } = backend.own();
+        let properties = backend.properties();
         let Properties { local_groups, stages, is_pooled, .. } = properties;
         let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
         if let Some(reason) = properties.why_no_overlapped_loads.filter(|_| host_loads.is_some()) {
@@ -128,7 +130,8 @@ impl<B: Backend> Engine<B> {
         }
         let head = model.share().model().head_kind();
         let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
-        let (main, batch_invariant) = (parts.tiers.main.clone(), config.batch_invariant);
+        let main = parts.tiers.main.clone();
+        let batch_invariant = config.batch_invariant;
         let growing = model.config().attention_layers().filter(|layer| layer.window.is_none());
         let attention_rows = growing.map(|layer| device.attention_rows(&layer.heads, pool.shape())).max().unwrap_or(1);
         let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
@@ -275,7 +278,8 @@ impl<B: Backend> Engine<B> {
 
     fn handle(&mut self, command: Command) {
         self.active_at = self.worker.now();
-        let (iteration, worker) = (&mut self.steps.iteration, &mut self.worker);
+        let iteration = &mut self.steps.iteration;
+        let worker = &mut self.worker;
         match command {
             Command::Submit(submission) => self.receive(submission),
             Command::Update(update) => self.update(update),

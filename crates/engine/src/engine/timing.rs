@@ -91,7 +91,8 @@ impl Timing {
         let began = self.last_end.replace(Instant::now()).map_or(work.begun, |last| last.max(work.begun));
         let took = began.elapsed().as_nanos() as u64;
         let Work { decode_rows, keys, prompts, .. } = *work;
-        let (prefill_rows, pairs) = (prompts.rows as usize, prompts.pairs as u64);
+        let prefill_rows = prompts.rows as usize;
+        let pairs = prompts.pairs as u64;
         tracing::trace!(decode_rows, keys, prefill_rows, pairs, ns = took, "step");
         if prefill_rows == 0 {
             self.last_decode = Duration::from_nanos(took);

@@ -55,7 +55,8 @@ impl<'a> TurnHook<'a> {
         if let Some(turn) = &batch.turn {
             transfers.begin_turn(turn, &slices);
         }
-        let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
+        let by_layer = !batch.is_decode();
+        let waited = Duration::ZERO;
         let first = slices.first().filter(|_| by_layer).map_or(Point::END, |slice| slice.needed_at);
         let (layer, received, provided, failure) = Default::default();
         let mut hook = Self {

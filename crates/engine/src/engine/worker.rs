@@ -181,9 +181,10 @@ impl<B: Backend> Executor for Worker<B> {
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<Ticket>, StepError> {
         let _sample = range(c"choose");
-        let (Self { backend, properties, clients, tap, has_late_mask, outputs, .. }, batch) =
-            (&mut *self, &iteration.batch);
-        let (items, later_rows) = (&batch.items, &batch.logit_rows[batch.logit_rows.len() - batch.later_rows..]);
+        let Self { backend, properties, clients, tap, has_late_mask, outputs, .. } = &mut *self;
+        let batch = &iteration.batch;
+        let items = &batch.items;
+        let later_rows = &batch.logit_rows[batch.logit_rows.len() - batch.later_rows..];
         // Such a step has left all its logit rows for later.
         let skips_head = !later_rows.is_empty() && later_rows.len() == batch.logit_rows.len();
         let sampler = match tap {
@@ -205,7 +206,8 @@ impl<B: Backend> Executor for Worker<B> {
         let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.properties.times_steps);
         let wants_routing = items.iter().any(|item| self.clients.wants_routing(item));
         let routed_rows = iteration.batch.half_rows().map(|rows| rows.len()).filter(|_| wants_routing).collect();
-        let (scores, routing) = (None, Vec::new());
+        let scores = None;
+        let routing = Vec::new();
         let ticket = Ticket { plan, counts, work, prompt_tokens: 0, generated_tokens: 0, scores, routed_rows, routing };
         Ok(Launched { ticket, is_sampling })
     }
@@ -229,7 +231,8 @@ impl<B: Backend> Executor for Worker<B> {
         sequence: &Sequence,
         tokens: &mut Vec<u32>,
     ) -> Verdict {
-        let (vocab, width) = (self.backend.own().model.config().vocab, self.backend.own().model.config().hidden);
+        let vocab = self.backend.own().model.config().vocab;
+        let width = self.backend.own().model.config().hidden;
         let mut computed = ticket.plan.computed(item, &mut self.outputs, vocab);
         if let Some(tap) = self.tap.as_mut().filter(|_| item.seq != HELPED) {
             // A later step repeats the positions of rejected tokens.

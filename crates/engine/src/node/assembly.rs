@@ -115,7 +115,8 @@ impl Assembly {
         role: Role,
     ) -> Result<Self, StartError> {
         let Sockets { node, instance, creditors, .. } = sockets;
-        let (mut control_config, (link, inbox)) = (node.control_config(instance, role)?, node.new_link());
+        let mut control_config = node.control_config(instance, role)?;
+        let (link, inbox) = node.new_link();
         control_config.profile.creditor = addresses(&creditors);
         control_config.is_isolated = config.is_isolated && role == Role::Engine;
         Ok(Self {
@@ -156,9 +157,12 @@ impl Assembly {
         let tuning = |spin| Tuning { spin, ..config.tuning };
         let creditor_stats =
             threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, tuning(self.creditor_spin))?;
-        let (instance, Profile { model, updates, .. }) = (self.config.instance, &self.config.profile);
+        let instance = self.config.instance;
+        let Profile { model, updates, .. } = &self.config.profile;
         let model = updates.as_ref().map(|group| group.runs).or(*model);
-        let (host, mut host_tier, mut host_creditor_stats) = (self.config.profile.host, None, Arc::default());
+        let host = self.config.profile.host;
+        let mut host_tier = None;
+        let mut host_creditor_stats = Arc::default();
         if let Some(HostTierParts { rmanager, listeners, holders, spin, .. }) = self.host_tier {
             let addresses = addresses(&listeners);
             host_creditor_stats =
@@ -176,13 +180,17 @@ impl Assembly {
         };
         self.node.attach(Occupant { config: self.config, rmanager: self.rmanager, host_tier, hooks })?;
         if engine.is_some() {
-            let (fabric, at, options) =
-                (config.fabric, config.fabric_listen.ip(), config.fabric_options(config.security()));
+            let fabric = config.fabric;
+            let at = config.fabric_listen.ip();
+            let options = config.fabric_options(config.security());
             // These transport kinds were already opened once; if reopening fails, link speeds just go unmeasured.
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);
-            let (table, link, stop) = (exchange.paths.clone(), self.link.clone(), threads.stop.clone());
-            let (of_node, view) = (self.node.paths().clone(), self.node.view().clone());
+            let table = exchange.paths.clone();
+            let link = self.link.clone();
+            let stop = threads.stop.clone();
+            let of_node = self.node.paths().clone();
+            let view = self.node.view().clone();
             let thread = PathProber { table, of_node, view, host, link, open, stop }.start()?;
             let paths = thread.thread().clone();
             threads.wakers.push(Waker::new(move || paths.unpark()));

@@ -64,7 +64,8 @@ impl CacheMetrics {
     pub fn of(Observed { view, stats, disk, .. }: Observed) -> Self {
         Self(Arc::new(move || {
             let disk = disk.as_ref().map(|disk| disk.stats()).filter(|disk| disk.enabled);
-            let (disk, stats) = (disk.map(|disk| Usage { used: disk.used_bytes, capacity: disk.limit_bytes }), stats());
+            let disk = disk.map(|disk| Usage { used: disk.used_bytes, capacity: disk.limit_bytes });
+            let stats = stats();
             view.read(|own, ledger| Snapshot::new(&stats, ledger.get(own), disk))
         }))
     }
@@ -102,7 +103,8 @@ impl Collector for CacheMetrics {
                 ConstCounter::new(value(tier.hits)).encode(family.encode_family(&[("tier", tier.name)])?)
             })
         };
-        let (bytes, seconds) = (Some(&Unit::Bytes), Some(&Unit::Seconds));
+        let bytes = Some(&Unit::Bytes);
+        let seconds = Some(&Unit::Seconds);
         counter(
             "prefix_cache_tier_hits",
             "The prompt tokens that were found in each tier of the prefix cache: `local` (the node's pool), `host` \
@@ -169,7 +171,8 @@ mod tests {
         let expected = json!({"tier": "disk", "used_bytes": 7, "capacity_bytes": 9, "hit_tokens": 48, "hit_bytes": 4800,
                               "operations": 2, "mean_latency_ms": 250.0});
         assert_eq!((&metrics.json()["prompt_tokens"], &metrics.json()["tiers"][2]), (&json!(100), &expected));
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(metrics));
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         let value = |name: &str, tier: &str| {

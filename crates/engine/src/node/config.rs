@@ -213,8 +213,8 @@ impl NodeConfig {
     /// Only nodes with the same one run each other's requests and take each other's changes. It covers who may call the
     /// node, because its peers take its word for a caller.
     pub fn authority_key(&self) -> [u8; KEY_BYTES] {
-        let ((cluster, key), mut hasher) =
-            (self.credentials(), blake3::Hasher::new_derive_key("distkv authority key v1"));
+        let (cluster, key) = self.credentials();
+        let mut hasher = blake3::Hasher::new_derive_key("distkv authority key v1");
         hasher.update(&cluster).update(&key);
         match &self.access {
             Access::Open => hasher.update(&[0]),

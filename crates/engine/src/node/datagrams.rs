@@ -39,7 +39,8 @@ impl Datagrams {
         socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
         let socket = Arc::new(socket);
         let (sender, inbox) = sync_channel(QUEUE);
-        let (receiving, wakes) = (socket.clone(), waker.clone());
+        let receiving = socket.clone();
+        let wakes = waker.clone();
         let thread = std::thread::Builder::new()
             .name("gossip".into())
             .spawn(move || receive(&receiving, &sender, &wakes, &stop))?;
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn a_backlog_is_returned_in_batches_and_keeps_the_loop_awake() {
-        let ((sender, inbox), (wake, woken)) = (sync_channel(QUEUE), sync_channel(QUEUE));
+        let (sender, inbox) = sync_channel(QUEUE);
+        let (wake, woken) = sync_channel(QUEUE);
         let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").unwrap());
         (0..2 * BATCH + 1).for_each(|_| sender.send((socket.local_addr().unwrap(), Vec::new())).unwrap());
         let datagrams = Datagrams { socket, inbox, waker: Waker::new(move || wake.send(()).unwrap()) };

@@ -188,7 +188,8 @@ pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, StartErr
 pub(super) const MIN_BLOCKS: usize = 4;
 
 pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, StartError> {
-    let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());
+    let block = shape.block_bytes();
+    let minimum = MIN_BLOCKS * shape.block_bytes();
     match u32::try_from(bytes / block) {
         Ok(u32::MAX) | Err(_) => Err(StartError::TooManyBlocks(bytes)),
         Ok(blocks) if blocks as usize >= MIN_BLOCKS => Ok(blocks),

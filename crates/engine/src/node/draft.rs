@@ -21,7 +21,8 @@ pub struct DraftSizes {
 impl DraftSizes {
     /// For a draft model with this configuration, beside a model with steps of `max_rows` and contexts of `max_len`.
     pub fn new(config: &ModelConfig, (block_tokens, dtype): (usize, KvDtype), max_rows: usize, max_len: usize) -> Self {
-        let (shape, context) = (with_all_kv(config).kv_shape(block_tokens, dtype), DRAFT_CONTEXT.min(max_len));
+        let shape = with_all_kv(config).kv_shape(block_tokens, dtype);
+        let context = DRAFT_CONTEXT.min(max_len);
         let pool = DRAFT_SEQUENCES * shape.blocks_for(context) * shape.block_bytes();
         Self { rows: max_rows.max(DRAFT_SEQUENCES), logits: DRAFT_SEQUENCES, context, pool }
     }
@@ -41,7 +42,8 @@ fn with_all_kv(config: &ModelConfig) -> ModelConfig {
 pub(super) fn load<D: EngineDevice>(pin: bool, model: &mut ModelParts) -> Result<Option<Box<dyn Drafter>>, StartError> {
     let Some(mut draft) = model.draft.take() else { return Ok(None) };
     draft.config = with_all_kv(&draft.config);
-    let (shape, DraftSizes { rows, logits, context, pool }) = (draft.kv_shape(), DraftSizes::of(&draft));
+    let shape = draft.kv_shape();
+    let DraftSizes { rows, logits, context, pool } = DraftSizes::of(&draft);
     if draft.config.index_shape().is_some() {
         return Err(DeviceError::Unsupported("a draft model with sparse attention".into()).into());
     }

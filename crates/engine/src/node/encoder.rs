@@ -51,7 +51,8 @@ impl Instance {
         let fingerprint = identity::fingerprint(&model, hash);
         let identity = Some(identity::of_model(&model, hash, None, [fingerprint; 2], SIZES));
 
-        let (instance, (creditors, host_creditors, cache)) = (node.next_instance(), Default::default());
+        let instance = node.next_instance();
+        let (creditors, host_creditors, cache) = Default::default();
         let cleared_at = node.view().cleared_at();
         let sockets = Sockets { node, instance, creditors, host_creditors, cache };
         let mut assembly = Assembly::new(config, sockets, PoolSource::Nothing, Role::Engine)?;
@@ -64,7 +65,8 @@ impl Instance {
         let config = &NodeConfig { disk: None, retained: None, ..config.clone() };
         let cache = Cache::start(config, &mut assembly, None, Vec::new())?;
 
-        let (max_len, max_waiting) = (model.max_model_len, model.max_waiting);
+        let max_len = model.max_model_len;
+        let max_waiting = model.max_waiting;
         let engine = EncoderConfig { limits: encoder.limits, max_len, max_waiting };
         let running = EncoderEngine::start(engine, encoder.model, encode)?;
         let instance = assembly.finish(config, Some(running), cache, Vec::new(), Arc::default(), describe)?;

@@ -53,7 +53,8 @@ pub(super) fn create<D: EngineDevice>(
         pool
     };
     let rmanager = RManager::new(PoolSource::Pool(pool.clone()), config.host_tier.lend, config.tuning.lease);
-    let (spin, listeners) = (spin::<D>(config), listeners.unwrap_or_default());
+    let spin = spin::<D>(config);
+    let listeners = listeners.unwrap_or_default();
     let tuning = Tuning { spin, ..config.tuning };
     let config = NodeConfig { creditor_threads: config.host_tier.threads, tuning, ..config.clone() };
     let holder = |_| engine.map_or_else(|| cpu_holder(&config), |engine| D::host_holder(&config, model, engine));

@@ -63,7 +63,8 @@ pub(super) fn of_model(
     };
     let weights = with_score_head(model, weights);
     let source = if model.batch_invariant { fingerprint(model, weights) } else { weights };
-    let ([fingerprint, blocks], has_head) = (fingerprints, model.config.extras.head == Some(Head::Layer));
+    let [fingerprint, blocks] = fingerprints;
+    let has_head = model.config.extras.head == Some(Head::Layer);
     ModelIdentity {
         checkpoint: checkpoint(model, hash),
         weights,
@@ -140,7 +141,9 @@ mod tests {
 
     #[test]
     fn the_fingerprint_covers_dtype_device_and_arithmetic() {
-        let (config, weights, cpu) = ([1; 32], [2; 32], DeviceName::Cpu);
+        let config = [1; 32];
+        let weights = [2; 32];
+        let cpu = DeviceName::Cpu;
         let on_gpu = |ordinal| combine(config, weights, KvDtype::Bf16, DeviceName::Cuda(ordinal), Math::Exact, None);
         let all = [
             combine(config, weights, KvDtype::Bf16, cpu, Math::Exact, None),

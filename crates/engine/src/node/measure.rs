@@ -70,8 +70,11 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
 
     fn run(self) {
         let Self { table, of_node, view, host, link, open, stop } = self;
-        let (mut open, mut transports, start) = (Some(open), Transports::new(), Instant::now());
-        let (machine, mut published) = (machine_tag().map(Address), BTreeMap::new());
+        let mut open = Some(open);
+        let mut transports = Transports::new();
+        let start = Instant::now();
+        let machine = machine_tag().map(Address);
+        let mut published = BTreeMap::new();
         while !stop.load(Ordering::Acquire) {
             for row in changed_prices(&mut published, &table.prices()) {
                 link.send(NodeCommand::Input(Input::LaneMeasured(row)));
@@ -86,13 +89,15 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
             transports.extend(open.take().into_iter().flat_map(|open| open()));
             let known = table.paths(creditor);
             let process_of = |node| view.read(|_, ledger| ledger.node(node).map(Row::process));
-            let (process, mut paths) = (process_of(creditor.node()).unwrap_or(creditor.node()), Vec::new());
+            let process = process_of(creditor.node()).unwrap_or(creditor.node());
+            let mut paths = Vec::new();
             for transport in &mut transports {
                 let name = transport.name();
                 let fits = |address: &&Address| address.0.split_once("://").is_some_and(|(scheme, _)| scheme == name);
                 let Some(address) = addresses.iter().find(fits) else { continue };
                 let before = known.iter().find(|path| path.transport == name).and_then(|path| path.cost.clone().ok());
-                let (key, is_up) = ((process, creditor.is_host_tier(), name), |node| process_of(node).is_some());
+                let key = (process, creditor.is_host_tier(), name);
+                let is_up = |node| process_of(node).is_some();
                 let measure = || measure(&mut **transport, address, PROBE_TIMEOUT, &stop);
                 let cost = before.map_or_else(|| of_node.get_or_measure(key, is_up, measure), Ok);
                 tracing::debug!(%creditor, transport = name, ?cost, "measured a path");
@@ -166,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_path_to_a_node_is_measured_until_it_works_and_again_after_its_absence() {
-        let (paths, cost) = (NodePaths::default(), PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 });
+        let paths = NodePaths::default();
+        let cost = PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 };
         let mut count = 0;
         for (works, is_up, expected) in [(false, true, 1), (true, true, 2), (true, true, 2), (true, false, 3)] {
             let measure = || {

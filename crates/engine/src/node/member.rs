@@ -76,7 +76,8 @@ impl NodeControl {
             Some(Ports(first, last)) => listen(SocketAddr::new(ip, first), last - first + 1, &security)?,
             None => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
         };
-        let (first, (link, inbox)) = (new_node().first_instance(), NodeLink::new(control.waker()));
+        let first = new_node().first_instance();
+        let (link, inbox) = NodeLink::new(control.waker());
         Ok(Self(Arc::new(Shared {
             config: config.clone(),
             control_address: control.address().0,
@@ -267,11 +268,15 @@ impl NodeControl {
             return Ok(());
         }
         let Phase::Bound(bound) = std::mem::replace(&mut *phase, Phase::Left) else { return Err(StartError::Left) };
-        let ((control, gossip, inbox), mut threads) = (*bound, Threads::default());
+        let (control, gossip, inbox) = *bound;
+        let mut threads = Threads::default();
         let (datagrams, receiving) = Datagrams::start(gossip, control.waker(), threads.stop.clone())?;
         let (controller, hooks) = occupant.into_controller()?;
-        let (view, host, is_transient) = (self.view().clone(), self.0.host, self.0.config.is_transient);
-        let (transport, relays) = (Box::new(control), self.0.relays.clone());
+        let view = self.view().clone();
+        let host = self.0.host;
+        let is_transient = self.0.config.is_transient;
+        let transport = Box::new(control);
+        let relays = self.0.relays.clone();
         let control = ControlLoop { transport, datagrams, controller, inbox, relays, hooks, host, view, is_transient };
         threads.handles.extend([receiving, control.start()?]);
         *phase = Phase::Member { threads, is_vacant };

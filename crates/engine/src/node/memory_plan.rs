@@ -176,7 +176,9 @@ impl MemoryPlan {
 
     /// The same if other models leave only `usable` bytes of it.
     fn within(gpu: usize, usable: usize, needs: &Needs<'_>) -> Self {
-        let (weights, working, reserve) = (needs.weights, working_bytes(needs), memory_reserve(gpu));
+        let weights = needs.weights;
+        let working = working_bytes(needs);
+        let reserve = memory_reserve(gpu);
         let reserve = reserve.max(needs.spare_bytes);
         let left = usable.saturating_sub(CONTEXT_BYTES + weights + working + needs.additions.total() + reserve);
         let lanes = lane_bytes(needs).min(left / MAX_LANES_DIVISOR);
@@ -258,7 +260,8 @@ fn working_bytes(Needs { share, source, schedule, ranks, .. }: &Needs<'_>) -> us
 
 /// The activations, and the scratch space of the kernels.
 fn step_bytes(share: &Share, source: &dyn WeightSource, limits: StepLimits) -> usize {
-    let (config, rows) = (&share.config, limits.rows);
+    let config = &share.config;
+    let rows = limits.rows;
     let experts = config.mixture.as_ref().map_or(0, |it| {
         let gate_up = if config.extras.ungated.is_some() { it.ffn } else { 2 * it.ffn };
         experts_bytes(rows, it.experts, it.routing.chosen, (gate_up, it.ffn, it.latent.unwrap_or(config.hidden)))
@@ -316,8 +319,8 @@ pub fn launches_per_layer(share: &Share) -> usize {
 /// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
 fn lane_bytes(needs: &Needs<'_>) -> usize {
     let layers = Vec::from_iter(needs.share.config.layer_groups().pooled());
-    let (geometry, layer_bytes) =
-        (Geometry::of(&layers, needs.schedule.max_rows, QueryDtype::Bf16), needs.shape.layer_bytes());
+    let geometry = Geometry::of(&layers, needs.schedule.max_rows, QueryDtype::Bf16);
+    let layer_bytes = needs.shape.layer_bytes();
     let rings = [0, ring_slots(layer_bytes) * layer_bytes];
     let inboxes: usize = rings.map(|ring| InboxSize { layers: layers.len(), geometry, ring }.bytes()).iter().sum();
     let gpudirect: usize = rings.map(|incoming_kv| GpuDirectLayout { geometry, incoming_kv }.bytes()).iter().sum();
@@ -329,8 +332,8 @@ fn lane_bytes(needs: &Needs<'_>) -> usize {
 /// memory.
 pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usize) -> usize {
     let bytes = |param| {
-        let (tensor, of_layer) =
-            (share.part_of(weights, param)?, if let Param::Layer(at, it) = param { Some((at, it)) } else { None });
+        let tensor = share.part_of(weights, param)?;
+        let of_layer = if let Param::Layer(at, it) = param { Some((at, it)) } else { None };
         Some(match of_layer {
             _ if param.is_in_host_memory() => {
                 tensor.rows * tensor.cols * tensor.dtype.block_bytes() / PAGE_TABLE_DIVISOR

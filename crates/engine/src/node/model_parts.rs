@@ -184,7 +184,8 @@ impl ModelParts {
         let _watched = crate::watchdog::watching("loading the weights");
         let Self { weights, chunk_source, schedule, progress, .. } = self;
         let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
-        let (rows, logits) = (schedule.max_rows, schedule.max_logits);
+        let rows = schedule.max_rows;
+        let logits = schedule.max_logits;
         let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
         let loaded =
             Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
@@ -214,7 +215,8 @@ impl ModelParts {
     pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), StartError> {
         let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
         if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
-            let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());
+            let bytes = shape.layer_bytes();
+            let row = delta.row_bytes();
             let problem = format!(
                 "a layer of an rBlock has {bytes} bytes, less than the recurrent state's rows of {row}; raise --block-tokens"
             );
@@ -241,7 +243,8 @@ impl ModelParts {
     /// `kv_bytes`, raised if necessary to hold what cannot be borrowed: one sliding window or recurrent state, and an
     /// image that is computed in one step. `token_ranks` ranks divide the tokens of a block, each into a pool of `shape`.
     pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups, token_ranks: usize) -> Option<usize> {
-        let (given, block_tokens) = (self.memory.kv_bytes?, self.block_tokens * token_ranks);
+        let given = self.memory.kv_bytes?;
+        let block_tokens = self.block_tokens * token_ranks;
         let image =
             self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(tokens.div_ceil(block_tokens) + 1, 0));
         // Index keys grow with the context, so a small pool only limits its length.

@@ -28,7 +28,8 @@ impl Allowance {
         let context = Context::open(ordinal)?;
         // The memory of a model that has made room may not be free yet.
         context.deferred_free().finish();
-        let (free_before, neighbor_bytes) = (context.free_memory()?, model.memory.neighbor_bytes);
+        let free_before = context.free_memory()?;
+        let neighbor_bytes = model.memory.neighbor_bytes;
         Ok(Some(Self { context, free_before, allowed, neighbor_bytes }))
     }
 

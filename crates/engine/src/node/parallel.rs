@@ -67,7 +67,8 @@ pub fn listen(
     layout: Layout,
     device: DeviceName,
 ) -> Result<(Listeners, Member), StartError> {
-    let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
+    let ip = config.fabric_listen.ip();
+    let options = config.fabric_options(config.security());
     let all_reduce = (layout.tensor > 1).then(|| transports::bind(Kind::Shm, ip, None, &options)).transpose()?;
     let mut links = open_links(config)?;
     let position = |links: &Transports, kind: Kind| links.iter().position(|transport| transport.name() == kind.name());
@@ -123,7 +124,8 @@ impl Instance {
 
 fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Instance, StartError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
-    let (has_stages, schedule) = (group.layout.pipeline > 1, &mut model.schedule);
+    let has_stages = group.layout.pipeline > 1;
+    let schedule = &mut model.schedule;
     let mut unused = Vec::new();
     if has_stages && std::mem::replace(&mut schedule.share_prompts, SharePrompts::Off) != SharePrompts::Off {
         unused.push(("cooperative prefill", "the instance has pipeline stages"));
@@ -168,7 +170,8 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let info = describe(&group, &partition, &model);
     let mut leader = Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some());
     leader.step_timeout = step_timeout;
-    let (block_fingerprint, leader) = (block_fingerprint(fingerprint, &partition.block_format()), Some(leader));
+    let block_fingerprint = block_fingerprint(fingerprint, &partition.block_format());
+    let leader = Some(leader);
     let loaded = Loaded {
         device,
         transformer,
@@ -193,7 +196,8 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
 
 /// `layers` has each rank's layer range, and `index` is this rank's position in it.
 fn own_pool(pool: &KvPool, share: &Share, layers: &[Range<u32>], index: usize) -> (RankPools, BlockPart) {
-    let (total_layers, own) = (layers.iter().map(|layers| layers.end).max().unwrap_or(0), layers[index].clone());
+    let total_layers = layers.iter().map(|layers| layers.end).max().unwrap_or(0);
+    let own = layers[index].clone();
     let part = BlockPart { first_layer: own.start, total_layers, tokens: share.token_part() };
     let whole = pool.shape().joined(total_layers, part.tokens.count);
     (RankPools { whole, own, others: Vec::new(), propagate: None }, part)
@@ -229,11 +233,14 @@ pub fn follower(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> 
 }
 
 fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
-    let (RankParts { mut group, kv_tokens, step_timeout }, mut threads) = (rank, Threads::default());
+    let RankParts { mut group, kv_tokens, step_timeout } = rank;
+    let mut threads = Threads::default();
     let mut prepare = || {
         let loaded = load::<D>(config, &mut model, &mut group, kv_tokens, step_timeout)?;
         let LoadedShare { device, transformer, pool, share, layers, .. } = &loaded;
-        let (mut addresses, mut transports, mut part) = (Vec::new(), Vec::new(), None);
+        let mut addresses = Vec::new();
+        let mut transports = Vec::new();
+        let mut part = None;
         if let Some((pools, own)) = layers.as_ref().map(|layers| own_pool(pool, share, layers, group.index)) {
             let listeners = config.open_transports(config.fabric, config.ports)?;
             addresses = listeners.iter().map(|listener| listener.address().0).collect();
@@ -243,7 +250,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             threads.start_creditors("creditor", &loans, listeners, holders, config.tuning)?;
             group.serve_blocks(pool.clone())?;
         }
-        let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses, None)?);
+        let leases = group.follow_leases()?;
+        let (instance, _) = exchange_addresses(&group, addresses, None)?;
         let debtor = debtor_config(config, device, transformer, &model, instance, leases.leases.clone())?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
         Ok((loaded, debtor, leases))
@@ -265,8 +273,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             block_tokens: pool.shape().block_tokens * share.token_part().count,
             local_groups,
         };
-        let (targets, reloader) =
-            (model.adapter_targets().cloned(), super::updates::reloader(&model, config, weights_hash));
+        let targets = model.adapter_targets().cloned();
+        let reloader = super::updates::reloader(&model, config, weights_hash);
         Follower { rank, device, model: transformer, share, pool: &pool, debtor, leases, limits, targets, reloader }
             .run()
     });
@@ -276,7 +284,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
 
 fn describe(group: &Group, partition: &Partition, model: &ModelParts) -> Vec<RankInfo> {
     let info = |(index, Member { rank, host, pid, .. }): (usize, &Member)| {
-        let (share, layout) = (partition.share(index), group.layout);
+        let share = partition.share(index);
+        let layout = group.layout;
         RankInfo {
             rank: *rank,
             host: host.clone(),

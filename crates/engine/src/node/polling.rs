@@ -60,7 +60,8 @@ mod tests {
 
     /// The checks and the wakeups of a loop during the second that begins at `now`.
     fn second(polling: &mut Polling, mut now: Duration) -> (usize, usize) {
-        let (end, mut counts) = (now + Duration::from_secs(1), (0, 0));
+        let end = now + Duration::from_secs(1);
+        let mut counts = (0, 0);
         while now < end {
             counts = (counts.0 + usize::from(polling.is_due(now)), counts.1 + 1);
             now += polling.pause(now, 5);
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn a_seat_sleeps_long_only_without_activity_and_news() {
-        let (mut polling, at) = (Polling::default(), Duration::from_millis);
+        let mut polling = Polling::default();
+        let at = Duration::from_millis;
         polling.note_news(at(5000));
         assert_eq!([5100, 5200].map(|ms| polling.long_pause(at(ms))), [None, Some(LONG_PAUSE)]);
         polling.note_activity(at(6000));

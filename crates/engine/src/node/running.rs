@@ -131,7 +131,9 @@ impl Instance {
         let lent = self.rmanager_pool.clone();
         Arc::new(move || {
             let counts = lent.current().map(|p| p.table().counts()).unwrap_or_default();
-            let (total, free, cached) = (counts.total as usize, counts.free as usize, counts.cached as usize);
+            let total = counts.total as usize;
+            let free = counts.free as usize;
+            let cached = counts.cached as usize;
             let lent = lent.current().map_or(0, |pool| pool.lent() as usize);
             EngineStats {
                 blocks: BlockStats { total, free, cached, lent, ..BlockStats::default() },

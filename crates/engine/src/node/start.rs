@@ -170,7 +170,8 @@ impl Instance {
         let images = super::tower::load(config.pin, &mut device, &model);
         let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape), 1);
         let pool = Arc::new(device.warm_pool(&mut transformer, &model, shape, bytes)?);
-        let (block_fingerprint, whole) = (fingerprint, pool.clone());
+        let block_fingerprint = fingerprint;
+        let whole = pool.clone();
         let loaded = Loaded {
             device,
             transformer,
@@ -205,7 +206,8 @@ impl Instance {
             pools,
         }: Loaded<D>,
     ) -> Result<Self, StartError> {
-        let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
+        let host_listeners = sockets.host_creditors.take();
+        let cache_listeners = std::mem::take(&mut sockets.cache);
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
             super::gpudirect::verify(&mut sockets.creditors, &pool, &*buffers)?;
         }
@@ -319,7 +321,8 @@ pub(super) fn debtor_config<D: EngineDevice>(
     let gathers = matches!(parts.device, DeviceName::Cuda(_)) && !parts.batch_invariant;
     let sparse = |index: IndexShape| {
         let gather_kernel = gathers.then(|| D::host_holder(config, parts, instance)).transpose();
-        let (top_k, has_entries) = (index.selected_tokens(), index.pooler == Pooler::Compressor);
+        let top_k = index.selected_tokens();
+        let has_entries = index.pooler == Pooler::Compressor;
         gather_kernel.map(|gather_kernel| SparseConfig { top_k, has_entries, gather_kernel })
     };
     Ok(DebtorConfig {

@@ -68,7 +68,9 @@ pub fn cluster_json(observed: Observed, name: Option<String>) -> impl Fn() -> Va
     let Observed { view, stats, ranks, gpu_features, exchange, .. } = observed;
     let ranks = json!(ranks);
     move || {
-        let (stats, control, me) = (stats(), view.control(), view.read(|own, _| own.to_string()));
+        let stats = stats();
+        let control = view.control();
+        let me = view.read(|own, _| own.to_string());
         let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
         cluster["ranks"] = ranks.clone();
         cluster["gpu_features"] = gpu_features.clone();
@@ -195,7 +197,8 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
         (layouts, instance_details_json(ledger), hidden)
     });
     let instances = ledger.instances.iter().filter(|i| !hidden.contains(&i.id)).map(|i| {
-        let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));
+        let row = i.row.as_ref();
+        let layout = layouts.get(&i.id);
         let mut entry = json!({
             "id": i.id,
             "rank": row.map(|r| r.rank),
@@ -271,7 +274,8 @@ impl Collector for ControlMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let control = self.0.control();
         let members = ConstGauge::new(self.0.members() as u64);
-        let (name, help) = ("cluster_members", "The other nodes that this node considers alive.");
+        let name = "cluster_members";
+        let help = "The other nodes that this node considers alive.";
         members.encode(encoder.encode_descriptor(name, help, None, members.metric_type())?)?;
         for (name, help, value) in [
             (
@@ -308,10 +312,9 @@ pub struct RankMetrics(pub Vec<RankInfo>);
 
 impl Collector for RankMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let (name, help) = (
-            "rank_weight_bytes",
-            "The size of each rank's share of the weights. The metric exists only with tensor or pipeline parallelism.",
-        );
+        let name = "rank_weight_bytes";
+        let help =
+            "The size of each rank's share of the weights. The metric exists only with tensor or pipeline parallelism.";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for RankInfo { rank, host, stage, tensor_rank, weight_bytes, .. } in &self.0 {
             // The encoder does not escape label values.

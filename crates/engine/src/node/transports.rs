@@ -84,7 +84,8 @@ impl FabricChoice {
             let because = "RDMA is required, but --fabric excludes it".to_string();
             return Err(Error::Unavailable { transport: "verbs", reason: because });
         }
-        let (mut transports, mut skipped): (Transports, Vec<_>) = (Vec::new(), Vec::new());
+        let mut transports: Transports = Vec::new();
+        let mut skipped: Vec<_> = Vec::new();
         let mut has_rdma = false;
         let mut options = options.clone();
         options.rdma.allow_standby = self == Self::Auto && !require_rdma;

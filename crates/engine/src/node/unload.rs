@@ -40,7 +40,8 @@ impl Retained {
 impl Instance {
     /// Like [`shut_down`](Self::shut_down), but the node stays, and keeps the cache in the host tier.
     pub fn unload(self, deadline: Instant) -> Result<Option<Retained>, StartError> {
-        let (host_pool, cleared_at) = (self.host_pool.clone(), self.view().cleared_at());
+        let host_pool = self.host_pool.clone();
+        let cleared_at = self.view().cleared_at();
         if host_pool.is_some() && self.lost().reason().is_none() {
             self.cache.service.flush(deadline);
         }

@@ -32,7 +32,8 @@ struct Snapshot {
 
 impl ClusterView {
     pub(super) fn new(own: InstanceId) -> Self {
-        let (ledger, view) = (Ledger::default(), LedgerView::default());
+        let ledger = Ledger::default();
+        let view = LedgerView::default();
         Self(Arc::new(Mutex::new(Snapshot {
             own,
             ledger,
@@ -129,8 +130,11 @@ impl ClusterView {
     }
 
     pub(super) fn publish(&self, now: Duration, controller: &Controller) {
-        let (own, ledger, view) = (controller.own(), controller.ledger().clone(), controller.view(now));
-        let (drained, knows_all_members) = (controller.is_drained(), controller.knows_all_members());
+        let own = controller.own();
+        let ledger = controller.ledger().clone();
+        let view = controller.view(now);
+        let drained = controller.is_drained();
+        let knows_all_members = controller.knows_all_members();
         let latest_clear = controller.latest_clear();
         let next = Snapshot { own, ledger, view, drained, knows_all_members, latest_clear, waiting: Vec::new() };
         let previous = std::mem::replace(&mut *self.snapshot(), next);

@@ -53,7 +53,8 @@ impl WarmUp<'_> {
             }
         };
         let blocks = self.transformer.min_over_ranks(blocks(&self.shape, bytes)? as usize)?;
-        let (pool, started) = (self.device.pool(self.shape, blocks)?, Instant::now());
+        let pool = self.device.pool(self.shape, blocks)?;
+        let started = Instant::now();
         let tokens = self.first_steps(&pool)?;
         if self.model.gpu.captures_graphs && self.has_graphs() {
             self.capture(&pool, tokens)?;
@@ -96,7 +97,8 @@ impl WarmUp<'_> {
             self.batch_sizes(&pool).into_iter().filter(|rows| self.has_graphs() && *rows <= SAMPLED_ROWS).collect();
         // The first step of each size is eager, and the second one is captured.
         self.device.forget_graphs()?;
-        let (mut steps, mut free) = (Steps::new(self.device, self.transformer, &pool, SAMPLED_ROWS, 0), [0; 2]);
+        let mut steps = Steps::new(self.device, self.transformer, &pool, SAMPLED_ROWS, 0);
+        let mut free = [0; 2];
         // A step with adapters fuses fewer kernels, so its graph is larger. The slots are still empty.
         steps.adapter = self.model.adapter_limits().map(|_| 0);
         for free in &mut free {
@@ -120,7 +122,8 @@ impl WarmUp<'_> {
         steps.decode(1, 1)?;
         run_head(&mut steps, 1)?;
         // The step before may have been a capture.
-        let (mut tokens, mut took) = (1, steps.decode(1, 2)?);
+        let mut tokens = 1;
+        let mut took = steps.decode(1, 2)?;
         for next in SHORT_PROMPTS.map(|short| short.min(longest)).into_iter().chain([longest]) {
             if on_any_rank(&mut steps, took > SLOW)? || tokens == next {
                 break;
@@ -135,8 +138,10 @@ impl WarmUp<'_> {
     /// Captures the graphs of local steps: of decode for every batch size, then of verification. All sequences read the
     /// same `tokens` tokens.
     fn capture(&mut self, pool: &KvPool, tokens: usize) -> Result<()> {
-        let (sizes, most_rows) = (self.batch_sizes(pool), self.transformer.min_over_ranks(self.most_verified_rows())?);
-        let (groups, block_tokens) = (self.transformer.local_groups(&self.shape), self.shape.block_tokens as usize);
+        let sizes = self.batch_sizes(pool);
+        let most_rows = self.transformer.min_over_ranks(self.most_verified_rows())?;
+        let groups = self.transformer.local_groups(&self.shape);
+        let block_tokens = self.shape.block_tokens as usize;
         let mut steps = Steps::new(self.device, self.transformer, pool, sizes.last().copied().unwrap_or(1), 0);
         'all: for seq_rows in (1..=padded_seq_rows(most_rows)).filter(|&rows| padded_seq_rows(rows) == rows) {
             for &rows in sizes.iter().filter(|rows| **rows >= seq_rows) {
@@ -146,7 +151,8 @@ impl WarmUp<'_> {
                 let longest = tokens.min(groups.full_blocks(pool.blocks() as usize, rows) * block_tokens);
                 for depth in DEPTHS.into_iter().filter(|depth| *depth == 0 || *depth < longest) {
                     let took = steps.verify(rows, seq_rows, depth)?.min(steps.verify(rows, seq_rows, depth)?);
-                    let (is_full, is_short) = (steps.device.graph_count() >= MAX_KEPT_GRAPHS, steps.device.is_short());
+                    let is_full = steps.device.graph_count() >= MAX_KEPT_GRAPHS;
+                    let is_short = steps.device.is_short();
                     if on_any_rank(&mut steps, took > SLOW || is_full)? {
                         break 'all;
                     }

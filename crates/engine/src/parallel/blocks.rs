@@ -57,12 +57,14 @@ impl Staging {
     }
 
     fn reply(&mut self, pool: &KvPool, request: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let (((layers, blocks), kv), shape) = (distkv_codec::decode_header::<Request>(request)?, pool.shape());
+        let ((layers, blocks), kv) = distkv_codec::decode_header::<Request>(request)?;
+        let shape = pool.shape();
         let is_in_pool = layers.end <= shape.layers as usize && blocks.iter().all(|block| *block < pool.blocks());
         ensure!(is_in_pool && !layers.is_empty(), "the blocks are outside the pool");
         let block_stride = layers.len() * shape.layer_bytes();
         // Layers count from the pool's first, so later ones start later in the buffer.
-        let (start, bytes) = (layers.start * shape.layer_bytes(), blocks.len() * block_stride);
+        let start = layers.start * shape.layer_bytes();
+        let bytes = blocks.len() * block_stride;
         ensure!(start + bytes <= self.memory.len(), "there are too many blocks");
         ensure!(kv.is_empty() || kv.len() == bytes, "the KV has the wrong size");
         let direction = if kv.is_empty() { Direction::OutOfPool } else { Direction::IntoPool };
@@ -120,7 +122,8 @@ impl Pools {
         };
         let mut requests = Vec::new();
         for (rank, layers) in parts {
-            let (first, blocks) = (self.layers[*rank].start, pairs.iter().map(|&(block, _)| block).collect());
+            let first = self.layers[*rank].start;
+            let blocks = pairs.iter().map(|&(block, _)| block).collect();
             let mut out = distkv_codec::to_vec::<Request>(&(layers.start - first..layers.end - first, blocks));
             for offset in offsets(layers).into_iter().filter(|_| direction == Direction::IntoPool) {
                 let start = out.len();
@@ -156,7 +159,9 @@ impl DeviceMemory for Pools {
     }
 
     fn copier(self: Arc<Self>, _: &KvPool) -> Result<Box<dyn BlockCopier>, MemoryError> {
-        let (mut own, (jobs, queue), (done, results)) = (self.own.copier()?, channel(), channel());
+        let mut own = self.own.copier()?;
+        let (jobs, queue) = channel();
+        let (done, results) = channel();
         let work = move || {
             for job in queue {
                 match job {

@@ -40,7 +40,8 @@ impl Carrier {
         peers: Vec<(Peer, Inbox)>,
         silence: Duration,
     ) -> Result<Self, Ending> {
-        let (name, now) = (transport.name(), Instant::now());
+        let name = transport.name();
+        let now = Instant::now();
         let messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
         let link = |(peer, inbox): (Peer, Inbox)| {
             let retry_at = (peer.index < greeting.index).then_some(now);
@@ -55,10 +56,14 @@ impl Carrier {
                 outage: None,
             }
         };
-        let ((outgoing, queue), (proven, proof), (stop, stopped)) = (channel(), channel(), channel());
-        let (waker, links) = (messenger.waker(), peers.into_iter().map(link).collect());
+        let (outgoing, queue) = channel();
+        let (proven, proof) = channel();
+        let (stop, stopped) = channel();
+        let waker = messenger.waker();
+        let links = peers.into_iter().map(link).collect();
         *lock(&watch.state.carrier) = Some(waker.clone());
-        let (watch, proven) = (watch.clone(), Some(proven));
+        let watch = watch.clone();
+        let proven = Some(proven);
         let worker = Worker { name, messenger, greeting, links, queue, stopped, watch: watch.clone(), silence, proven };
         let thread = std::thread::Builder::new().name("ranks-rdma".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| watch.fail(format_args!("cannot start a thread: {error}")))?;
@@ -149,7 +154,9 @@ impl Worker {
         if let Some((since, reason)) = &link.outage {
             self.watch.note_interruption();
             if since.elapsed() > self.watch.max_pause {
-                let (own, other, limit) = (&self.watch.name, &link.peer.name, self.watch.max_pause);
+                let own = &self.watch.name;
+                let other = &link.peer.name;
+                let limit = self.watch.max_pause;
                 return Err(Ending::Failed(format!(
                     "{} has not connected {own} and {other} for {limit:.1?}, although both are alive: {reason}",
                     self.name
@@ -178,7 +185,8 @@ impl Worker {
     }
 
     fn on_loss(&mut self, at: usize, reason: &Error) {
-        let (link, now) = (&mut self.links[at], Instant::now());
+        let link = &mut self.links[at];
+        let now = Instant::now();
         let is_outgoing = link.peer.index < self.greeting.index;
         link.id = None;
         if !link.has_worked {
@@ -212,7 +220,8 @@ impl Worker {
                     Arrival::Message(message) => link.inbox.deliver(&link.peer, message, &self.watch.state)?,
                     Arrival::Resumed => {
                         if let Some((since, _)) = link.outage.take() {
-                            let (pause, other) = (since.elapsed(), &link.peer.name);
+                            let pause = since.elapsed();
+                            let other = &link.peer.name;
                             tracing::warn!("the {} connection to {other} is back after {pause:.1?}", self.name);
                         }
                         link.has_worked = true;

@@ -60,7 +60,8 @@ impl<D: Device> Collectives<D> for Group {
     }
 
     fn all_gather(&mut self, device: &mut D, Parts { place, cols, own, all, staging }: Parts<'_, D>, rows: usize) {
-        let (ranks, len) = (self.token_ranks(place), rows * cols);
+        let ranks = self.token_ranks(place);
+        let len = rows * cols;
         self.with_values([len, ranks.len() * len], |group, [sent, parts]| {
             device.download(own, rows, sent)?;
             group.exchange(
@@ -77,7 +78,8 @@ impl<D: Device> Collectives<D> for Group {
     }
 
     fn reduce_scatter(&mut self, device: &mut D, Parts { place, cols, own, all, staging }: Parts<'_, D>, rows: usize) {
-        let (ranks, len) = (self.token_ranks(place), rows * cols);
+        let ranks = self.token_ranks(place);
+        let len = rows * cols;
         self.with_values([ranks.len() * len, len], |group, [parts, sum]| {
             device.reorder_parts(all, rows, ranks.len(), PartOrder::ByPart, staging);
             device.download(staging, rows, parts)?;

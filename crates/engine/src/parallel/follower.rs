@@ -47,7 +47,9 @@ pub struct Follower<'a, D: Device> {
 impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
-        let (mut outputs, mut placements, mut reported) = (StepOutputs::default(), Placements::default(), 0);
+        let mut outputs = StepOutputs::default();
+        let mut placements = Placements::default();
+        let mut reported = 0;
         let mut page_tables = PageTables::new(self.rank.group.layout.pipeline, self.share.model().has_head());
         loop {
             let interval = if placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
@@ -149,7 +151,8 @@ impl<D: Device> Follower<'_, D> {
     }
 
     fn send_outputs(&mut self, order: &OutputOrder, outputs: &mut StepOutputs) -> Result<(), Ending> {
-        let (Self { rank, device, model, share, pool, .. }, samples) = (self, order.samples());
+        let Self { rank, device, model, share, pool, .. } = self;
+        let samples = order.samples();
         let wanted = order.wanted(samples.as_deref(), [model.step_rows(), model.logit_rows()]);
         let wanted = wanted.map_err(|error| rank.group.malformed(LEADER, error))?;
         rank.start_outputs((device, model, pool), &wanted, outputs)?;

@@ -169,7 +169,8 @@ impl Listeners {
             member.link_address(name).is_some() && (name != "shm" || member.host_id == members[0].host_id)
         };
         let names = members[0].links.iter().filter_map(|address| address.split("://").next());
-        let (Self { links: mut own, management, all_reduce }, mut rdma) = (self, Vec::new());
+        let Self { links: mut own, management, all_reduce } = self;
+        let mut rdma = Vec::new();
         let mut take = |name: &str| Some(own.remove(own.iter().position(|transport| transport.name() == name)?));
         for transport in names.filter(|name| members.iter().all(|member| reaches(name, member))).filter_map(&mut take) {
             match transport.name() {
@@ -217,7 +218,8 @@ fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, Problem> {
     }
     let layout = members[0].layout();
     if let Some(other) = members.iter().find(|member| member.layout() != layout) {
-        let (name, theirs) = (other.name(), other.layout());
+        let name = other.name();
+        let theirs = other.layout();
         return Err(Problem(format!("{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}")));
     }
     let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
@@ -230,7 +232,8 @@ fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, Problem> {
 fn divide_as_laid_out(members: &[Member]) -> Result<Vec<Vec<Member>>, Problem> {
     let on_host = |host_id| members.iter().filter(|member| member.host_id == host_id).count();
     let checked = |ranks: &[Member]| {
-        let (first, layout) = (&ranks[0], ranks[0].layout());
+        let first = &ranks[0];
+        let layout = ranks[0].layout();
         if first.instance.is_none() || ranks.len() != layout.ranks() || ranks.iter().any(|it| it.layout() != layout) {
             return Err(Problem(format!("{} and its neighbors have read different layouts", first.name())));
         }
@@ -292,7 +295,8 @@ impl Coordinator {
 
     /// Returns the first failure.
     fn poll(&mut self, timeout: Duration) -> Result<(), Problem> {
-        let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| error.to_string())?, Ok(()));
+        let events = self.messenger.poll(timeout).map_err(|error| error.to_string())?;
+        let mut result = Ok(());
         events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
         result
     }
@@ -325,8 +329,11 @@ impl Coordinator {
         let reply = |rank: u32| -> Reply {
             let (agreements, instances) = decided.as_ref().map_err(Problem::clone)?;
             let place = |(members, number): (&Vec<Member>, u64)| {
-                let (index, instance) = (members.iter().position(|m| m.rank == rank)?, first_id.wrapping_add(number));
-                let (instances, members, loaders) = (instances.len(), members.clone(), loaders.clone());
+                let index = members.iter().position(|m| m.rank == rank)?;
+                let instance = first_id.wrapping_add(number);
+                let instances = instances.len();
+                let members = members.clone();
+                let loaders = loaders.clone();
                 let agreement = agreements[rank as usize].clone();
                 Some(Assignment { job, instance, instances, members, index, seed, loaders, agreement })
             };

@@ -39,7 +39,8 @@ pub struct Group {
 impl Group {
     pub fn connect(listeners: Listeners, assignment: Assignment, patience: Patience) -> Result<Self, Ending> {
         let Assignment { instance, index, members, .. } = assignment;
-        let (layout, greeting) = (members[index].layout(), Greeting { instance, index });
+        let layout = members[index].layout();
+        let greeting = Greeting { instance, index };
         let common = listeners.choose(&members).map_err(|error| Ending::Failed(error.0))?;
         let transport = common.links.name();
         let others = || members.iter().enumerate().filter(|(other, _)| *other != index);
@@ -69,7 +70,8 @@ impl Group {
         group.agree((), |_| Ok(()))?;
         let mut failures = Vec::new();
         for (peers, rdma) in candidates {
-            let (name, peers) = (rdma.name(), peers.into_iter().zip(inboxes.iter().cloned()).collect());
+            let name = rdma.name();
+            let peers = peers.into_iter().zip(inboxes.iter().cloned()).collect();
             let carrier = Carrier::start(rdma, greeting, group.watch(), peers, patience.silence)?;
             let first_failure = |proofs: Vec<Result<(), String>>| Ok(proofs.into_iter().find_map(Result::err));
             match group.agree_in(Queue::Choice, carrier.await_proof(), first_failure)? {
@@ -194,7 +196,8 @@ impl Group {
         }
         let others = ranks.clone().filter(|other| *other != self.index);
         others.for_each(|other| self.links.send(other, Queue::Sums, encode_values(to(other))));
-        let (own, mut received) = (to(self.index), Vec::new());
+        let own = to(self.index);
+        let mut received = Vec::new();
         for rank in ranks {
             if rank != self.index {
                 self.receive_values(rank, Queue::Sums, own.len(), &mut received)?;

@@ -123,9 +123,10 @@ impl<D: Device> Leader<D> {
         hook: &mut (impl LayerHook<D> + AsMut<Debtor>),
         step: &StepInput<'_>,
     ) -> Result<(), Ending> {
-        let ((parts, streaming), packed) =
-            (std::mem::take(&mut self.next_step), super::step::pack(step, &mut self.page_tables));
-        let (is_remote, order) = (!parts.is_empty(), Order::Step { step: packed, parts, streaming }.encode());
+        let (parts, streaming) = std::mem::take(&mut self.next_step);
+        let packed = super::step::pack(step, &mut self.page_tables);
+        let is_remote = !parts.is_empty();
+        let order = Order::Step { step: packed, parts, streaming }.encode();
         tracing::trace!(rows = step.tokens.len(), bytes = order.len(), "sending a step");
         self.broadcast(&order);
         self.await_report();
@@ -154,7 +155,8 @@ impl<D: Device> Leader<D> {
 
     /// See [`HeadKernels::choose_drafts`](distkv_compute::device::HeadKernels::choose_drafts).
     pub fn choose_drafts(&mut self, device: &mut D, model: &mut Transformer<D>, depth: usize) -> Result<(), Ending> {
-        let (group, sampler) = (&self.rank.group, self.columns[0].0);
+        let group = &self.rank.group;
+        let sampler = self.columns[0].0;
         if sampler == LEADER {
             return model.choose_drafts(device, depth).map_err(|error| group.watch().fail(error));
         }
@@ -164,7 +166,8 @@ impl<D: Device> Leader<D> {
 
     /// See [`HeadKernels::read_drafts`](distkv_compute::device::HeadKernels::read_drafts).
     pub fn read_drafts(&mut self, device: &mut D, rows: &[usize]) -> Result<Vec<u32>, Ending> {
-        let (group, sampler) = (&self.rank.group, self.columns[0].0);
+        let group = &self.rank.group;
+        let sampler = self.columns[0].0;
         if sampler == LEADER {
             return device.read_drafts(rows).map_err(|error| group.watch().fail(error));
         }
@@ -209,7 +212,8 @@ impl<D: Device> Leader<D> {
         counts: OutputCounts,
         outputs: &mut StepOutputs,
     ) -> Result<(), Ending> {
-        let (sampler, vocab) = (self.columns[0].0, model.config().vocab);
+        let sampler = self.columns[0].0;
+        let vocab = model.config().vocab;
         if counts.logits > 0 {
             outputs.logits.resize(outputs.logits.len().max(counts.logits * vocab), 0.0);
             self.gather_logits(vocab, Queue::Data, counts.logits, &mut outputs.logits)?;

@@ -53,7 +53,9 @@ impl Transport for Flapping {
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Fabric<usize> {
-        let (is_down, open, mut refused) = (self.port.is_down.load(SeqCst), &mut self.open, Vec::new());
+        let is_down = self.port.is_down.load(SeqCst);
+        let open = &mut self.open;
+        let mut refused = Vec::new();
         let count = self.tcp.poll(&mut |event| match event {
             Event::Accepted { peer, .. } if is_down => refused.push(peer),
             _ if is_down => {}
@@ -113,13 +115,15 @@ fn connect(ports: &[Arc<Port>; 3], allows_tcp: bool, pause: Duration) -> Vec<Res
         let rdma: Box<dyn Transport> = Box::new(Flapping { tcp: tcp(), port: port.clone(), open: Vec::new() });
         let links = [rdma].into_iter().chain(allows_tcp.then(tcp)).collect();
         let listeners = Listeners { links, management: (!allows_tcp).then(tcp), all_reduce: None };
-        let (links, management) = (listeners.link_addresses(), listeners.management.as_ref().map(|it| it.address().0));
+        let links = listeners.link_addresses();
+        let management = listeners.management.as_ref().map(|it| it.address().0);
         let member = Member { rank, tensor_size: 3, pipeline_size: 1, host_id: rank.into(), ..Member::default() };
         (listeners, Member { host: format!("n{rank}"), links, management, ..member })
     };
     let (listeners, members): (Vec<_>, Vec<_>) = ports.iter().zip(0..).map(listen).unzip();
     let start = |(index, listeners)| {
-        let (members, loaders) = (members.clone(), Vec::new());
+        let members = members.clone();
+        let loaders = Vec::new();
         let assignment = Assignment { instance: 7, instances: 1, members, index, loaders, ..Assignment::default() };
         std::thread::spawn(move || Group::connect(listeners, assignment, Patience { silence: LONG, pause }))
     };
@@ -188,7 +192,8 @@ fn no_message_is_lost_or_repeated_when_ports_flap() {
     let message = |number: usize| vec![number as u8; 1 + number * 7919 % 600_000];
     for (round, port) in [0, 2, 1, 0].into_iter().enumerate() {
         let connects = || ports.iter().map(|port| port.connects.load(SeqCst)).sum::<usize>();
-        let (before, numbers) = (connects(), round * 20..round * 20 + 20);
+        let before = connects();
+        let numbers = round * 20..round * 20 + 20;
         for number in numbers.clone() {
             ports[port].is_down.store(number % 20 >= 10, SeqCst);
             pairs.iter().for_each(|&(from, to)| groups[from].links.send(to, Queue::Sums, message(number)));
@@ -204,7 +209,8 @@ fn no_message_is_lost_or_repeated_when_ports_flap() {
 
 #[test]
 fn an_interruption_suspends_the_deadline_of_a_step() {
-    let (ports, limit): ([Arc<Port>; 3], _) = (Default::default(), Some(Duration::from_millis(1)));
+    let ports: [Arc<Port>; 3] = Default::default();
+    let limit = Some(Duration::from_millis(1));
     let groups = connected(&ports, LONG);
     ports[2].is_down.store(true, SeqCst);
     until(|| crate::updates::lock(&groups[0].watch().state.interrupted).is_some());

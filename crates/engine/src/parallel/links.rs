@@ -161,8 +161,9 @@ impl Links {
     ) -> Result<(Self, Vec<Inbox>), Problem> {
         let mut messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
         let watch = Watch::new(name, messenger.waker(), pause);
-        let (mut links, mut incoming, mut replies) =
-            (Vec::new(), BTreeMap::new(), [(); TOPICS].map(|()| BTreeMap::new()));
+        let mut links = Vec::new();
+        let mut incoming = BTreeMap::new();
+        let mut replies = [(); TOPICS].map(|()| BTreeMap::new());
         let (services, calls): (Vec<_>, Vec<_>) = (0..TOPICS).map(|_| channel()).unzip();
         for peer in peers {
             let (queues, mut receivers): (Vec<_>, Vec<_>) = (0..QUEUES + TOPICS).map(|_| channel()).unzip();
@@ -173,7 +174,8 @@ impl Links {
             let id = greeting.connect(&peer, |address, hello| messenger.connect(address, hello))?;
             links.push(RankLink { peer, id, inbox: Inbox { queues, services: services.clone() }, is_heard: false });
         }
-        let ((outgoing, queue), inboxes) = (channel(), links.iter().map(|link| link.inbox.clone()).collect());
+        let (outgoing, queue) = channel();
+        let inboxes = links.iter().map(|link| link.inbox.clone()).collect();
         let outgoing = (outgoing, messenger.waker());
         let worker = Worker { messenger, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
@@ -199,8 +201,8 @@ impl Links {
         topic: Topic,
         mut service: impl FnMut(&[u8]) -> anyhow::Result<Vec<u8>> + Send + 'static,
     ) -> std::io::Result<()> {
-        let (calls, caller) =
-            (lock(&self.calls)[topic as usize].take().expect("a topic has one service"), self.caller.clone());
+        let calls = lock(&self.calls)[topic as usize].take().expect("a topic has one service");
+        let caller = self.caller.clone();
         let answer = move || {
             for (from, request) in calls {
                 match service(&request) {
@@ -326,7 +328,9 @@ impl Worker {
     }
 
     fn serve(&mut self) -> Result<std::convert::Infallible, Ending> {
-        let (started, mut last_beat, mut progress) = (Instant::now(), Instant::now(), 0);
+        let started = Instant::now();
+        let mut last_beat = Instant::now();
+        let mut progress = 0;
         // Each side's first message starts the other's deadline.
         self.broadcast(&[kind::PROGRESS]);
         loop {
@@ -371,7 +375,8 @@ impl Worker {
 
     /// Returns the first failure.
     fn poll(&mut self, timeout: Duration) -> Result<(), Ending> {
-        let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| self.watch.fail(error))?, Ok(()));
+        let events = self.messenger.poll(timeout).map_err(|error| self.watch.fail(error))?;
+        let mut result = Ok(());
         events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
         result
     }

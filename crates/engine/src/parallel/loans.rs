@@ -26,7 +26,8 @@ impl Group {
     /// [`RankPools::propagate`](distkv_cluster::control::rmanager::RankPools::propagate). If a follower cannot be told,
     /// the instance has ended, and its blocks are not used again.
     pub fn loan_propagation(&self) -> Propagate {
-        let (caller, followers) = (self.links.caller.clone(), self.followers());
+        let caller = self.links.caller.clone();
+        let followers = self.followers();
         Box::new(move |loan, record| {
             let terms = record.map(|it| (it.epoch, it.debtor, it.indices(), it.pinned_at.clone()));
             let mut out = Vec::new();
@@ -42,7 +43,8 @@ impl Group {
             drop(caller.call(Topic::Loans, [(LEADER, distkv_codec::to_vec(&(layers, placements)))]));
         };
         let mirror = Arc::new(LentPool::mirror(pool.clone(), pools, Box::new(report)));
-        let (view, end) = (mirror.clone(), u32::MAX / mirror.instance_shape(&pool).block_tokens);
+        let view = mirror.clone();
+        let end = u32::MAX / mirror.instance_shape(&pool).block_tokens;
         self.links.serve(Topic::Loans, move |request| {
             let (loan, record) = decode_loan(request, &pool, end)?;
             mirror.apply(loan, record);
@@ -102,7 +104,8 @@ pub struct LeaseCopy {
 impl LeaseCopy {
     /// The remaining times count from the call, so no lease ends later here than at the leader, whatever the clocks.
     pub(super) fn refresh(&self) -> Result<(), Ending> {
-        let (_updating, asked) = (self.updating.lock(), Instant::now());
+        let _updating = self.updating.lock();
+        let asked = Instant::now();
         let reply = self.caller.call(Topic::Loans, [(LEADER, Vec::new())])?.concat();
         // A reply that does not decode renews nothing.
         let left: Vec<(InstanceId, Duration)> = distkv_codec::decode(&reply).unwrap_or_default();

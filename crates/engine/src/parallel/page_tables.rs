@@ -52,7 +52,8 @@ impl PageTables {
     }
 
     fn remember(&mut self, group: usize, table: Table) {
-        let (depth, recent) = (self.depth, self.recent(group));
+        let depth = self.depth;
+        let recent = self.recent(group);
         recent.truncate(depth - 1);
         recent.push_front(table);
     }
@@ -66,7 +67,8 @@ impl PageTables {
 
     /// The caller must check the runs themselves.
     pub fn unpack(&mut self, group: usize, pieces: &[Piece]) -> Result<Vec<KvRun>> {
-        let (recent, mut runs) = (self.recent(group), Vec::new());
+        let recent = self.recent(group);
+        let mut runs = Vec::new();
         for Piece { age, copied, new } in pieces {
             let found = recent.get(*age).and_then(|table| table.runs.get(copied.clone())).unwrap_or_default();
             ensure(found.len() == copied.len(), "copied runs are in no recent step")?;
@@ -82,17 +84,21 @@ impl PageTables {
 /// Searches `runs` backwards for the anchors of `recent` tables, and copies from each as far back as the runs are equal.
 fn pieces(recent: &VecDeque<Table>, runs: &[KvRun]) -> Vec<Piece> {
     let new = |range: Range<usize>| runs[range].iter().map(|run| [run.block, run.position, run.tokens]).collect();
-    let (key, mut anchors) = (|run: &KvRun| (run.block, run.position), HashMap::new());
+    let key = |run: &KvRun| (run.block, run.position);
+    let mut anchors = HashMap::new();
     for (age, table) in recent.iter().enumerate().rev() {
         anchors.extend(table.anchors.iter().map(|&index| (key(&table.runs[index]), (age, index))));
     }
-    let (mut pieces, mut end, mut new_end) = (Vec::new(), runs.len(), runs.len());
+    let mut pieces = Vec::new();
+    let mut end = runs.len();
+    let mut new_end = runs.len();
     while end > 0 {
         end -= 1;
         let Some(&(age, index)) = anchors.get(&key(&runs[end])) else { continue };
         // The anchor's run may have grown.
         let is_same = usize::from(recent[age].runs[index] == runs[end]);
-        let (old, own) = (&recent[age].runs[..index + is_same], &runs[..end + is_same]);
+        let old = &recent[age].runs[..index + is_same];
+        let own = &runs[..end + is_same];
         let equal = old.iter().rev().zip(own.iter().rev()).take_while(|(old, own)| old == own).count();
         if equal > 0 {
             pieces.push(Piece { age, copied: old.len() - equal..old.len(), new: new(own.len()..new_end) });
@@ -120,7 +126,8 @@ mod tests {
 
         /// Sends the runs of each sequence, checks what arrives, and returns the bytes.
         fn send(&mut self, sequences: impl Iterator<Item = Vec<KvRun>>) -> usize {
-            let (mut seqs, mut runs) = (Vec::new(), Vec::new());
+            let mut seqs = Vec::new();
+            let mut runs = Vec::new();
             for own in sequences {
                 seqs.push(AttnSeq { row: 0, rows: 1, position: 0, run: runs.len() as u32, runs: own.len() as u32 });
                 runs.extend(own);

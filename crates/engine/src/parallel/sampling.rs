@@ -47,7 +47,8 @@ impl SamplingOrder {
     pub fn view(&self) -> SampleRequest<'_> {
         let Self { row, top_k, factors, uniform, logprobs, is_processed, given, ref bias, ref allowed, ref seen } =
             *self;
-        let ([temperature, top_p, min_p, repetition, presence, frequency], allowed) = (factors, allowed.as_deref());
+        let [temperature, top_p, min_p, repetition, presence, frequency] = factors;
+        let allowed = allowed.as_deref();
         SampleRequest {
             row,
             top_k,

@@ -67,7 +67,8 @@ impl ShmExchange {
         to: impl Fn(usize) -> &'a [f32],
         mut take: impl FnMut(usize, usize, &[f32]),
     ) -> Result<(), Ending> {
-        let (own, before) = (self.greeting.index, |rank| self.partners.partition_point(|it| it.peer.index < rank));
+        let own = self.greeting.index;
+        let before = |rank| self.partners.partition_point(|it| it.peer.index < rank);
         let [first, later, end] = [ranks.start, own, ranks.end].map(before);
         for (offset, own_piece) in (0..).step_by(PIECE).zip(to(own).chunks(PIECE)) {
             for index in first..end {
@@ -107,8 +108,9 @@ impl ShmExchange {
     }
 
     fn poll(&mut self) -> Result<(), Ending> {
-        let (Self { transport, greeting, partners, spare, .. }, mut lost, mut unknown_peers) =
-            (&mut *self, None, Vec::new());
+        let Self { transport, greeting, partners, spare, .. } = &mut *self;
+        let mut lost = None;
+        let mut unknown_peers = Vec::new();
         let polled = transport.poll(&mut |event| match event {
             Event::Accepted { peer, hello } => {
                 let index = greeting.accept(hello);

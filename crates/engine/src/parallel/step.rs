@@ -84,8 +84,8 @@ pub(super) fn pack(step: &StepInput<'_>, tables: &mut PageTables) -> PackedStep 
 impl Step {
     /// Accepts only a step that stays within `limits`.
     pub fn unpack(step: PackedStep, limits: &Limits, tables: &mut PageTables) -> Result<Self> {
-        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images, adapters, head }) =
-            (step.tokens.len(), step);
+        let rows = step.tokens.len();
+        let PackedStep { tokens, decoding, logit_rows, groups, images, adapters, head } = step;
         ensure(rows <= limits.rows && logit_rows.len() <= limits.logits, "a step has too many rows")?;
         ensure(groups.len() == 1 + limits.local_groups.inputs(), "a step has the wrong number of layer groups")?;
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;

@@ -72,8 +72,11 @@ struct StageVotes {
 
 /// `None` if the rank is alone in its stage.
 pub fn graph_peers(group: &Group) -> Option<Arc<dyn GraphPeers>> {
-    let (own, first) = (group.index, group.index - group.layout.tensor_rank(group.index));
-    let (ranks, shm, caller) = (first..first + group.layout.tensor, group.shm.clone(), group.links.caller.clone());
+    let own = group.index;
+    let first = group.index - group.layout.tensor_rank(group.index);
+    let ranks = first..first + group.layout.tensor;
+    let shm = group.shm.clone();
+    let caller = group.links.caller.clone();
     (ranks.len() > 1).then(|| Arc::new(StageVotes { ranks, own, shm, caller }) as _)
 }
 

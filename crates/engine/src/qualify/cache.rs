@@ -172,7 +172,8 @@ mod tests {
     const TASK: Task = Task::Check { feature: Feature::Graphs, base: Features::NONE };
 
     fn cache(folder: &Path, place: &str) -> Cache {
-        let (home, temporary) = (Some(folder.join("home/cache")), folder.join("temporary"));
+        let home = Some(folder.join("home/cache"));
+        let temporary = folder.join("temporary");
         Cache { home, temporary, hasher: blake3::Hasher::new(), place: place.into(), cores: 1 }
     }
 
@@ -196,8 +197,8 @@ mod tests {
 
     #[test]
     fn checks_that_stop_the_node_or_could_not_run_are_repeated() {
-        let (folder, kernels) =
-            (tempfile::tempdir().unwrap(), Task::Check { feature: Feature::Kernels, base: Features::NONE });
+        let folder = tempfile::tempdir().unwrap();
+        let kernels = Task::Check { feature: Feature::Kernels, base: Features::NONE };
         let cache = cache(folder.path(), "a");
         cache.put(&TASK, &Verdict::Inconclusive("no memory".into()));
         cache.put(&kernels, &passed());

@@ -87,7 +87,8 @@ struct Process {
 
 impl Process {
     fn start() -> io::Result<Self> {
-        let ((output, writer), (sender, lines)) = (io::pipe()?, mpsc::channel());
+        let (output, writer) = io::pipe()?;
+        let (sender, lines) = mpsc::channel();
         // This path stays valid if the program's file is replaced.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("distkv").args([SUBCOMMAND, "--log", "warn"]).env("RUST_BACKTRACE", "0");

@@ -198,7 +198,8 @@ pub struct Session<'a> {
 
 impl<'a> Session<'a> {
     pub fn new(ordinal: usize, subject: &'a Subject, request: &'a FeatureRequest) -> Result<Self, Error> {
-        let (gpu, checker) = (driver::describe(ordinal)?, Checker::new(ordinal, subject, request.time_limit));
+        let gpu = driver::describe(ordinal)?;
+        let checker = Checker::new(ordinal, subject, request.time_limit);
         Ok(Self { subject, request, gpu, checker })
     }
 

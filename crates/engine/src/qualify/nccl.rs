@@ -22,7 +22,8 @@ pub fn check_nccl(
     group: &Group,
     qualified: &mut Qualified,
 ) -> Result<(), Error> {
-    let (mut session, task) = (Session::new(ordinal, subject, request)?, Task::Nccl { index: group.index });
+    let mut session = Session::new(ordinal, subject, request)?;
+    let task = Task::Nccl { index: group.index };
     let hosts: BTreeSet<_> = group.members.iter().map(|member| &member.host_id).collect();
     let variables: BTreeMap<_, _> =
         std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"NCCL_")).collect();

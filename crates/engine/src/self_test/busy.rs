@@ -58,7 +58,8 @@ pub(super) fn check(rig: &Rig, features: Features) -> Result<Verdict> {
 /// Fails if reserving `reserved_sms` changes a result, and passes if debtors gain more than the creditor loses.
 pub fn measure(rig: &Rig, features: Features, reserved_sms: usize) -> Result<Verdict> {
     let sizes = if rig.is_slow() { IF_SLOW } else { FULL };
-    let ((batch, depth), (rows, context)) = (sizes.decode, sizes.prefill);
+    let (batch, depth) = sizes.decode;
+    let (rows, context) = sizes.prefill;
     let options = CudaOptions {
         lending: LendingOptions { reserved_sms, ..Default::default() },
         max_seqs: if sizes.all_logits { rows } else { batch },
@@ -68,8 +69,10 @@ pub fn measure(rig: &Rig, features: Features, reserved_sms: usize) -> Result<Ver
     let lent = sizes.lent_tokens / BLOCK_TOKENS;
     let own = (context + rows).div_ceil(BLOCK_TOKENS).max(batch * (depth + 1).div_ceil(BLOCK_TOKENS));
     let mut creditor = Run::new(rig, Size::Full, options, own + lent, batch)?;
-    let (config, lent_blocks) = (creditor.model.config(), own as u32..(own + lent) as u32);
-    let (short, long) = (sequences(config, batch, depth + 1), sequences(config, 1, context + rows));
+    let config = creditor.model.config();
+    let lent_blocks = own as u32..(own + lent) as u32;
+    let short = sequences(config, batch, depth + 1);
+    let long = sequences(config, 1, context + rows);
     let chunks: Vec<_> = (0..batch).map(|sequence| (sequence, depth..depth + 1)).collect();
     let decode = Step::new(&short, &chunks, false);
     let prefill = Step::new(&long, &[(0, context..context + rows)], sizes.all_logits);
@@ -81,7 +84,8 @@ pub fn measure(rig: &Rig, features: Features, reserved_sms: usize) -> Result<Ver
     debtor.checks_partials = !rig.is_rehearsal;
     debtor.token()?;
     let idle = debtor.decode(|tokens| tokens >= sizes.steps.0)?;
-    let (mut summary, mut gain) = (format!("a layer waits {:.1?} for an idle creditor", idle.mean), 1.0);
+    let mut summary = format!("a layer waits {:.1?} for an idle creditor", idle.mean);
+    let mut gain = 1.0;
     for (load, step, times) in [("decodes", decode, sizes.steps.0), ("prefills", prefill, sizes.steps.1)] {
         check_logits(rig, &mut creditor, &step, lent as u32)?;
         // An engine that knows of no loan reserves nothing.
@@ -89,7 +93,8 @@ pub fn measure(rig: &Rig, features: Features, reserved_sms: usize) -> Result<Ver
             creditor.pool.set_lent(lent);
             debtor.decode_during(&mut creditor, &step, times)
         };
-        let ((plain, plain_step), (reserving, step)) = (during(0)?, during(lent as u32)?);
+        let (plain, plain_step) = during(0)?;
+        let (reserving, step) = during(lent as u32)?;
         gain *= plain.token.div_duration_f64(reserving.token) / step.div_duration_f64(plain_step);
         summary += &format!(
             "; {:.1?} for one that {load}, or {:.1?} with {reserved_sms} SMs reserved, whose step then takes \
@@ -111,7 +116,9 @@ fn check_logits(rig: &Rig, creditor: &mut Run, step: &Step, lent: u32) -> Result
         creditor.pool.set_lent(lent);
         creditor.settled_logits(step)
     };
-    let (before, lending, after) = (logits(0)?, logits(lent)?, logits(0)?);
+    let before = logits(0)?;
+    let lending = logits(lent)?;
+    let after = logits(0)?;
     compare("the logits with reserved SMs", &lending, &before, rig.fast_math_limit())?;
     compare("the logits after a loan", &after, &before, if rig.is_rehearsal { f64::INFINITY } else { 0.0 }).map(drop)
 }
@@ -132,7 +139,8 @@ pub struct Side {
 impl Side {
     /// The inbox is in GPU memory if `inboxes` is given.
     pub fn new(size: InboxSize, inboxes: Option<&dyn InboxAllocator>) -> Result<Self> {
-        let (inbox, words) = (Arc::new(Mailbox::new(size.geometry)?), Arc::new(LaneWords::new(size.layers)?));
+        let inbox = Arc::new(Mailbox::new(size.geometry)?);
+        let words = Arc::new(LaneWords::new(size.layers)?);
         // A second mapping, as another process would have.
         let map_again =
             |memory: &Memory| anyhow::Ok(Memory::from_peer(memory.file().try_clone_to_owned()?, memory.len())?);
@@ -186,7 +194,8 @@ impl Debtor {
         (0..SLOTS as u8).for_each(|slot| creditor.inbox.write_row(slot, 0, &random_bytes(dtype, heads.q_width())));
         let mut holder = engine.device.holder()?;
         holder.register_memory(creditor.inbox.memory())?;
-        let (inbox, words) = (creditor.inbox.memory().clone(), creditor.words.clone());
+        let inbox = creditor.inbox.memory().clone();
+        let words = creditor.words.clone();
         let layer_time = token_time / layers.len() as u32;
         holder.join(LANE, DirectEndpoints { layers, geometry, inbox, words, peer_inbox: own.peer_view })?;
         let tokens = BLOCK_TOKENS as u32;
@@ -207,18 +216,21 @@ impl Debtor {
 
     /// Decodes one token. Returns each layer's wait.
     fn token(&mut self) -> Result<Vec<Duration>> {
-        let (runs, layers) = (self.runs.len() as u32, self.own_gates.layers());
+        let runs = self.runs.len() as u32;
+        let layers = self.own_gates.layers();
         let seqs = [AttnSeq { row: 0, rows: 1, position: runs * BLOCK_TOKENS as u32, run: 0, runs }];
         self.steps += 1;
         let step = HeldStep { id: self.steps, seqs: &seqs, runs: &self.runs };
         self.holder.enqueue_step(LANE, &self.pool, &step)?;
         let mut waits = Vec::new();
         for layer in 0..layers {
-            let (memory, gate) = (self.own_gates.memory(), LaneWords::gate_at(layer));
+            let memory = self.own_gates.memory();
+            let gate = LaneWords::gate_at(layer);
             memory.write(gate, &[0; 4])?;
             let computed = Instant::now() + self.layer_time;
             spin_until(|| Instant::now() >= computed)?;
-            let (sent, mut word) = (Instant::now(), [0; 4]);
+            let sent = Instant::now();
+            let mut word = [0; 4];
             self.creditor_gates.open(layer);
             spin_until(|| memory.read(gate, &mut word).is_ok() && word != [0; 4])?;
             waits.push(sent.elapsed());

@@ -82,8 +82,10 @@ fn fragmented(random: &mut ChaCha8Rng, blocks: u32) -> Pairs {
 /// Copies into the pool and out again, and compares all bytes on both sides, those outside the copy included.
 fn round_trips(device: &CudaDevice) -> Result<()> {
     let shape = KvShape { layers: 3, kv_heads: 3, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
-    let (blocks, len) = (1000, shape.layer_bytes());
-    let (pool, mut random) = (device.pool(shape, blocks as usize)?, ChaCha8Rng::seed_from_u64(1));
+    let blocks = 1000;
+    let len = shape.layer_bytes();
+    let pool = device.pool(shape, blocks as usize)?;
+    let mut random = ChaCha8Rng::seed_from_u64(1);
     let stride = shape.block_bytes() + 4096;
     let staging = HostBlocks::contiguous(Memory::new(stride * blocks as usize)?, &shape, stride);
     let tier = host_pool(shape, blocks)?;
@@ -142,8 +144,10 @@ impl Context {
         let blocks = FILLER_BLOCKS + CONTEXT_BLOCKS;
         let options = rig.options(features, APPENDED_TOKENS);
         let run = Run::new(rig, Size::Small, options, blocks + APPENDED_TOKENS.div_ceil(BLOCK_TOKENS), 1)?;
-        let (blocks, host) = (blocks as u32, host_pool(*run.pool.shape(), blocks as u32)?);
-        let (mut copier, pairs) = (copier_for(&run.pool, &host)?, (0..blocks).zip((0..blocks).rev()).collect());
+        let host = host_pool(*run.pool.shape(), blocks as u32)?;
+        let blocks = blocks as u32;
+        let mut copier = copier_for(&run.pool, &host)?;
+        let pairs = (0..blocks).zip((0..blocks).rev()).collect();
         copy(&mut *copier, Direction::OutOfPool, &host, &pairs)?;
         Ok(Self { run, copier, host, pairs })
     }
@@ -187,7 +191,8 @@ impl Context {
     /// Another thread copies the context to host memory again and again, while this one captures and replays CUDA graphs.
     fn copy_during_decode(&mut self, steps: usize) -> Result<()> {
         let Self { run, copier, host, pairs } = self;
-        let (expected, stop) = (bytes_of(&host.memory), AtomicBool::new(false));
+        let expected = bytes_of(&host.memory);
+        let stop = AtomicBool::new(false);
         let zeros = vec![0; expected.len()];
         let copy_until_stopped = || loop {
             host.memory.write(0, &zeros)?;

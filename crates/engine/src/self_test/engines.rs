@@ -34,7 +34,8 @@ pub fn node_config() -> NodeConfig {
 }
 
 pub fn parts(rig: &Rig, features: Features) -> ModelParts {
-    let (miniature, device) = (rig.miniature(Size::Small), DeviceName::Cuda(rig.gpu.options().ordinal));
+    let miniature = rig.miniature(Size::Small);
+    let device = DeviceName::Cuda(rig.gpu.options().ordinal);
     ModelParts {
         max_model_len: MAX_TOKENS,
         memory: MemorySettings { host_experts: miniature.host_experts, ..Default::default() },
@@ -56,8 +57,8 @@ pub fn start(config: &NodeConfig, mut parts: ModelParts, pool_tokens: usize) -> 
 /// Passes if `found` is close to `expected`, which `reference` describes.
 pub fn agree(rig: &Rig, found: &[TokenLogprobs], expected: &[TokenLogprobs], reference: &str) -> Result<Verdict> {
     ensure!(found.len() == expected.len(), "{} tokens were generated instead of {}", found.len(), expected.len());
-    let (worst, limit) =
-        (found.iter().zip(expected).map(|(a, b)| difference(a, b)).fold(0.0, f64::max), rig.logits_limit());
+    let worst = found.iter().zip(expected).map(|(a, b)| difference(a, b)).fold(0.0, f64::max);
+    let limit = rig.logits_limit();
     ensure!(worst <= limit, "logprobs differ by {worst:.3} from {reference}; the limit is {limit}");
     Ok(Verdict::Passed(format!("logprobs differ by {worst:.4} (limit {limit})")))
 }
@@ -70,7 +71,8 @@ pub fn generate(
     max_tokens: usize,
     mut is_enough: impl FnMut(usize) -> bool,
 ) -> Result<Vec<TokenLogprobs>> {
-    let (logit_bias, logprobs) = (vec![(prompt[0], 100.0)], Some(TOP_LOGPROBS as _));
+    let logit_bias = vec![(prompt[0], 100.0)];
+    let logprobs = Some(TOP_LOGPROBS as _);
     let request = EngineRequest {
         label: Default::default(),
         adapter: None,
@@ -86,7 +88,8 @@ pub fn generate(
         salt: Salt(rand::random()),
         flow: Default::default(),
     };
-    let (mut stream, mut all) = (node.handle().context("the node runs no model")?.submit(request)?, Vec::new());
+    let mut stream = node.handle().context("the node runs no model")?.submit(request)?;
+    let mut all = Vec::new();
     loop {
         match stream.blocking_next() {
             Some(EngineOutput::Token { logprobs, .. }) => {

@@ -48,14 +48,17 @@ impl Creditor {
 
     fn new(device: &mut CudaDevice, index: usize, config: &ModelConfig, max_rows: usize) -> Result<Self> {
         let head_dim = config.layer_groups().pooled().map(|layer| layer.heads.head_dim).max();
-        let (heads, head_dim) = (config.attention.heads, head_dim.expect("a model has layers"));
+        let heads = config.attention.heads;
+        let head_dim = head_dim.expect("a model has layers");
         let geometry = Geometry { heads, head_dim, max_rows, dtype: device.query_dtype() };
         let mailbox = || Mailbox::new(geometry).map_err(system);
         let words = Arc::new(LaneWords::new(config.layers).map_err(system)?);
         let port = LanePort { outbox: Arc::new(mailbox()?), inbox: Arc::new(mailbox()?), words, gpudirect: None };
         let id = InstanceId(1 + index as u64);
         device.open_lane(id, port.clone())?;
-        let (mut kernel, queries, partials) = (device.holder()?, mailbox()?, mailbox()?);
+        let mut kernel = device.holder()?;
+        let queries = mailbox()?;
+        let partials = mailbox()?;
         kernel.register_memory(queries.memory())?;
         kernel.register_memory(partials.memory())?;
         Ok(Self { dropped_layer: None, id, kernel: Box::new(kernel), port, queries, partials })
@@ -69,16 +72,19 @@ impl Creditor {
         pool: &Arc<KvPool>,
         held: HeldStep<'_>,
     ) -> Result<()> {
-        let (attention, geometry) = (layers[layer], *self.queries.geometry());
+        let attention = layers[layer];
+        let geometry = *self.queries.geometry();
         let rows: usize = held.seqs.iter().map(|seq| seq.rows as usize).sum();
         let query_bytes = rows * attention.heads.q_width() * geometry.dtype.size();
         let partial_bytes = query_bytes + rows * geometry.heads * size_of::<f32>();
         let slot = (layer % SLOTS) as u8;
         self.queries.body_mut(slot, query_bytes).copy_from_slice(self.port.outbox.body(slot, query_bytes));
-        let (queries, partials) = (self.queries.body(slot, query_bytes), self.partials.body_mut(slot, partial_bytes));
+        let queries = self.queries.body(slot, query_bytes);
+        let partials = self.partials.body_mut(slot, partial_bytes);
         let body = SlotBody { dtype: geometry.dtype, queries, partials };
         self.kernel.micro_attention(&attention, pool, &held, body)?;
-        let (inbox, partials) = (self.port.inbox.memory(), self.partials.body(slot, partial_bytes));
+        let inbox = self.port.inbox.memory();
+        let partials = self.partials.body(slot, partial_bytes);
         inbox.write(geometry.offset(slot) + HEADER, partials).expect("the mailboxes have the same geometry");
         self.port.words.open(layer);
         Ok(())

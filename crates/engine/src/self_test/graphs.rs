@@ -62,8 +62,11 @@ fn check(rig: &Rig, features: Features, series: &[&[Rows]], has_adapters: bool, 
         let run = Run::new(rig, Size::Small, options, blocks, SEQUENCES)?;
         if has_adapters { run.with_adapters(rig, Size::Small) } else { Ok(run) }
     };
-    let (mut plain, mut run, _log) = (start(Features::NONE)?, start(features)?, LaunchLog::start());
-    let (tokens, mut ends) = (sequences(run.model.config(), SEQUENCES, MAX_LEN), CONTEXTS);
+    let mut plain = start(Features::NONE)?;
+    let mut run = start(features)?;
+    let _log = LaunchLog::start();
+    let tokens = sequences(run.model.config(), SEQUENCES, MAX_LEN);
+    let mut ends = CONTEXTS;
     let mut worst = 0f64;
     for steps in series {
         let mut is_replay = false;

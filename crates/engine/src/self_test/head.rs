@@ -75,7 +75,8 @@ fn head_step(model: &ModelConfig, tokens: &[Vec<u32>], (ends, depth): (&[usize],
 
 /// The rows of logits of `step`.
 fn run<D: Device>(device: &mut D, model: &mut Transformer<D>, pool: &KvPool, step: &Step) -> Result<Vec<Vec<f32>>> {
-    let (step, vocab) = (step.clone().with_local_groups(model.config(), pool), model.config().vocab);
+    let step = step.clone().with_local_groups(model.config(), pool);
+    let vocab = model.config().vocab;
     model.forward(device, pool, &step.input(), &mut LocalOnly)?;
     let mut logits = vec![0.0; step.logit_rows.len() * vocab];
     model.logits(device, step.logit_rows.len(), &mut logits)?;
@@ -84,14 +85,18 @@ fn run<D: Device>(device: &mut D, model: &mut Transformer<D>, pool: &KvPool, ste
 
 /// Returns the largest error of a row of logits.
 fn compare_drafts(rig: &Rig, features: Features) -> Result<f64> {
-    let (miniature, blocks) = (Miniature::with_head(&rig.subject, Size::Small), SEQUENCES * MAX_LEN / BLOCK_TOKENS);
+    let miniature = Miniature::with_head(&rig.subject, Size::Small);
+    let blocks = SEQUENCES * MAX_LEN / BLOCK_TOKENS;
     let mut gpu = Run::of(rig, &miniature, rig.options(features, MAX_ROWS), blocks, SEQUENCES)?;
     let mut cpu =
         CpuDevice::new(CpuOptions { pin: false, math: Math::Exact, max_rows: MAX_ROWS, ..CpuOptions::default() })?;
     let model = Transformer::load(&mut cpu, &miniature.config, &miniature, MAX_ROWS, MAX_ROWS, |_| {});
-    let (mut model, pool) = (model.map_err(load_failed)?, KvPool::new(*gpu.pool.shape(), gpu.pool.blocks())?);
+    let mut model = model.map_err(load_failed)?;
+    let pool = KvPool::new(*gpu.pool.shape(), gpu.pool.blocks())?;
     model.reserve_head(&mut cpu, SEQUENCES)?;
-    let (tokens, mut worst, _log) = (sequences(&miniature.config, SEQUENCES, MAX_LEN), 0f64, LaunchLog::start());
+    let tokens = sequences(&miniature.config, SEQUENCES, MAX_LEN);
+    let mut worst = 0f64;
+    let _log = LaunchLog::start();
     // Returns the GPU's logits, and whether it has replayed a graph.
     let mut on_both = |gpu: &mut Run, [own, of_cpu]: [&Step; 2]| -> Result<_> {
         let expected = run(&mut cpu, &mut model, &pool, of_cpu)?;
@@ -101,7 +106,8 @@ fn compare_drafts(rig: &Rig, features: Features) -> Result<f64> {
         worst = worst.max(compare(what, &found, &expected, rig.logits_limit())?);
         Ok((found, launch_log::take().is_empty()))
     };
-    let (mut ends, mut is_replay) = (PROMPTS, false);
+    let mut ends = PROMPTS;
+    let mut is_replay = false;
     on_both(
         &mut gpu,
         [&model_step(&tokens, &Vec::from_iter(ends.map(|end| 0..end).into_iter().enumerate()), false); 2],

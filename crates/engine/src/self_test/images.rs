@@ -16,7 +16,8 @@ pub(super) fn check(rig: &Rig) -> Result<Verdict> {
     let max_rows = tower.miniature_rows();
     let cpu = CpuDevice::new(CpuOptions { pin: false, math: Math::Exact, max_rows, ..CpuOptions::default() })?;
     let gpu = rig.gpu.sibling(rig.options(Features::of(&[Feature::Kernels]), max_rows))?;
-    let (found, expected) = (tower.encode_miniature(gpu)?, tower.encode_miniature(cpu)?);
+    let found = tower.encode_miniature(gpu)?;
+    let expected = tower.encode_miniature(cpu)?;
     let error = compare("the vision tower's embeddings", &found, &expected, kernels::limit(Stage::Linear))?;
     let steps = kernels::compare_steps(rig, Features::NONE, false, |config, rows, _| image_steps(config, rows))?;
     Ok(Verdict::Passed(format!("the tower has a relative error of {error:.3}, and {}", steps.describe())))
@@ -24,7 +25,8 @@ pub(super) fn check(rig: &Rig) -> Result<Verdict> {
 
 /// A step of `rows` rows with an image of two levels in their middle, and a decode step after it.
 fn image_steps(config: &ModelConfig, rows: usize) -> Vec<(Step, bool)> {
-    let (sequences, span) = (sequences(config, kernels::SEQUENCES, rows + 1), 3..rows as u32 - 4);
+    let sequences = sequences(config, kernels::SEQUENCES, rows + 1);
+    let span = 3..rows as u32 - 4;
     let images = StepImages {
         positions: (0..rows as u32).map(|row| [3, 3 + row / 5, 3 + row % 5]).collect(),
         rows: span.clone().collect(),

@@ -130,7 +130,8 @@ pub(super) fn compare_steps(
     has_adapters: bool,
     steps: fn(&ModelConfig, usize, bool) -> Vec<(Step, bool)>,
 ) -> Result<Comparison> {
-    let (subject, miniature) = (&rig.subject, &**rig.miniature(Size::Probed));
+    let subject = &rig.subject;
+    let miniature = &**rig.miniature(Size::Probed);
     let layout = Layout { pipeline: 1, ..subject.layout };
     // Only later ranks begin in the middle of the vocabulary and the experts.
     let partition = Partition::new(&miniature.config, miniature, layout, &[1])?.divide(miniature, subject.division)?;
@@ -175,7 +176,8 @@ pub(super) fn compare_steps(
     })??;
     let (tape, _) = reference.finish();
 
-    let (_log, host_experts) = (LaunchLog::start(), miniature.host_experts);
+    let _log = LaunchLog::start();
+    let host_experts = miniature.host_experts;
     let options = CudaOptions {
         host_experts,
         math: subject.math,
@@ -209,7 +211,8 @@ pub(super) fn compare_steps(
 
 /// The long context reads parts of index blocks that no step has written. The reference's pool has zeros there.
 fn clear_index_blocks(pool: &KvPool, count: usize) -> Result<()> {
-    let (zeros, mut layers) = (vec![0; count * pool.shape().layer_bytes()], 0..pool.shape().layers as usize);
+    let zeros = vec![0; count * pool.shape().layer_bytes()];
+    let mut layers = 0..pool.shape().layers as usize;
     Ok(layers.try_for_each(|layer| pool.write(pool.offset(layer, pool.blocks() / 2), &zeros))?)
 }
 

@@ -54,7 +54,8 @@ pub fn check(rig: &Rig, feature: Feature, features: Features) -> Result<Verdict>
         }
         last == Some(tokens)
     })?;
-    let (stats, helped) = (first.stats(), second.stats().counters.helped_tokens);
+    let stats = first.stats();
+    let helped = second.stats().counters.helped_tokens;
     ensure!(
         stats.counters.recoveries == 0 && stats.partials_rejected == 0,
         "an engine lost its creditor or rejected its partials"

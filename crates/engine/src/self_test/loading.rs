@@ -26,7 +26,9 @@ pub fn check(rig: &Rig) -> Result<()> {
     let matrix = device.load_matrix(&[tensor])?;
     device.finish_loading()?;
     let pool = device.pool(rig.subject.rank_config.kv_shape(BLOCK_TOKENS, rig.subject.kv_dtype), 1)?;
-    let (mut ones, mut out, mut sums) = (device.buffer(1, COLS)?, device.buffer_f32(1, rows)?, vec![0.0; rows]);
+    let mut ones = device.buffer(1, COLS)?;
+    let mut out = device.buffer_f32(1, rows)?;
+    let mut sums = vec![0.0; rows];
     device.upload(&mut ones, &[1.0; COLS])?;
     device.begin_step(&PositionEncoding::default(), &Step::new(&[vec![0]], &[(0, 0..1)], true).input(), &pool, &[])?;
     device.linear(&ones, 1, &matrix, None, &mut out);

@@ -138,7 +138,8 @@ impl Miniature {
             (_, param) => param,
         };
         let with_key = |(param, shape)| Some((param, (source(param), format_of(param)?, shape)));
-        let (params, mut seen): (Vec<_>, _) = (optional.all(&config).filter_map(with_key).collect(), HashSet::new());
+        let params: Vec<_> = optional.all(&config).filter_map(with_key).collect();
+        let mut seen = HashSet::new();
         let keys: Vec<_> = params.iter().map(|(_, key)| *key).filter(|key| seen.insert(*key)).collect();
         let generate = |(seed, key @ (param, format, shape)): (usize, (Param, Format, (usize, usize)))| {
             let random = &mut ChaCha8Rng::seed_from_u64(version << 32 | seed as u64);
@@ -194,7 +195,9 @@ fn first_expert(param: Param) -> Param {
 
 /// The `leading` layers, the first of each kind, and the first with each format of dense or expert matrices.
 fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usize) -> Vec<usize> {
-    let (config, mut kinds, mut seen) = (&subject.config, HashSet::new(), HashSet::new());
+    let config = &subject.config;
+    let mut kinds = HashSet::new();
+    let mut seen = HashSet::new();
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);

@@ -288,7 +288,8 @@ impl<D: Probed> Probe<D> {
         let min_norm = if may_cancel { (squares.sum::<f64>() / (got.len() / cols) as f64).max(1e-30) } else { 1e-30 };
         let mut worst = 0f64;
         for first in (0..got.len()).step_by(cols) {
-            let (mut error, mut norm) = (0f64, 0f64);
+            let mut error = 0f64;
+            let mut norm = 0f64;
             // A rank that has none of a row's selected keys has a log-sum-exp of minus infinity.
             for i in (first..first + compared).filter(|&i| !(got[i].is_infinite() && got[i] == want.exact[i])) {
                 let exact = want.exact[i];
@@ -304,7 +305,8 @@ impl<D: Probed> Probe<D> {
             && rows > FP8_ACTIVATIONS_ABOVE
             && matches!(stage, Stage::Qkv | Stage::Router | Stage::Residual | Stage::Linear | Stage::Experts);
         let stage = if is_fp8_gemm { Stage::Fp8Gemm } else { stage };
-        let (known, limit) = (self.errors.entry(stage).or_default(), (self.rules.limit)(stage));
+        let known = self.errors.entry(stage).or_default();
+        let limit = (self.rules.limit)(stage);
         *known = known.max(worst);
         self.note_kernels();
         if worst > limit {
@@ -323,7 +325,8 @@ impl<D: Probed> Probe<D> {
 
     fn check_residual(&mut self, stage: Stage) -> Result<()> {
         let residual = self.residual.as_ref().expect("a step begins with the embedding").share();
-        let (got, before) = (self.read(&residual)?, std::mem::take(&mut self.residual_before));
+        let got = self.read(&residual)?;
+        let before = std::mem::take(&mut self.residual_before);
         let want = self.measure(stage, (&got, KvDtype::F32), &before, residual.cols, residual.cols)?;
         self.residual_before.clone_from(&want.exact);
         self.device.write(&mut residual.lock(), &want.exact)
@@ -349,16 +352,19 @@ impl<D: Probed> Probe<D> {
         if heads.kv_heads == 0 {
             return Ok(());
         }
-        let (dtype, block_tokens) = (pool.shape().dtype, pool.shape().block_tokens as usize);
+        let dtype = pool.shape().dtype;
+        let block_tokens = pool.shape().block_tokens as usize;
         let (layer, part) = pool.shape().locate(heads, index).expect("the pool has the layer");
-        let (start, mut bytes) = (pool.offset(layer, 0), vec![0; pool.layer_stride()]);
+        let start = pool.offset(layer, 0);
+        let mut bytes = vec![0; pool.layer_stride()];
         match pool.on_accelerator() {
             Some(memory) => memory.read(start, &mut bytes).map_err(system)?,
             None => pool.memory().read(start, &mut bytes).map_err(system)?,
         }
         let mut offsets = Vec::new();
         for slot in &self.slots[group] {
-            let (count, token) = (2 * heads.kv_width() / heads.head_dim, slot.offset as usize);
+            let count = 2 * heads.kv_width() / heads.head_dim;
+            let token = slot.offset as usize;
             for head in 0..count {
                 let first =
                     heads.head_dim * if is_by_token { token * count + head } else { head * block_tokens + token };
@@ -377,19 +383,23 @@ impl<D: Probed> Probe<D> {
     /// The pool as the indexer's kernels see it. Index keys are not forced, so the reference stores them in the GPU's type
     /// too, where they fill only the beginning of each plane.
     fn index_view(&self, pool: &KvPool) -> KvPool {
-        let (shape, dtype) = (*pool.shape(), self.rules.kv);
+        let shape = *pool.shape();
+        let dtype = self.rules.kv;
         pool.reshaped(KvShape { dtype, head_dim: shape.head_dim * (shape.dtype.size() / dtype.size()) as u32, ..shape })
     }
 
     /// Checks and forces a selection. Near-ties may fall differently, which changes few positions and hardly any of the
     /// scores in their sorted order.
     fn check_selection(&mut self, selection: &Shared<D::Buffer>) -> Result<()> {
-        let (got, width) = (self.read(selection)?, selection.cols);
+        let got = self.read(selection)?;
+        let width = selection.cols;
         let mut scores: Vec<f32> = got.chunks_exact(width).flat_map(|row| &row[..width / 2]).copied().collect();
         scores.chunks_exact_mut(width / 2).for_each(|row| row.sort_by(f32::total_cmp));
         // A row's scores may nearly cancel, so the whole step is measured as one.
         self.measure(Stage::Selection, (&scores, KvDtype::F32), &[], scores.len(), scores.len())?;
-        let (want, mut wanted, mut missed) = (self.expected(&got, KvDtype::F32), 0, 0);
+        let want = self.expected(&got, KvDtype::F32);
+        let mut wanted = 0;
+        let mut missed = 0;
         for (got, want) in got.chunks_exact(width).zip(want.exact.chunks_exact(width)) {
             let got: BTreeSet<_> = selected_positions(got).collect();
             wanted += selected_positions(want).count();
@@ -446,7 +456,8 @@ impl<D: Probed> Probe<D> {
     ) -> Result<()> {
         self.check_router(Stage::Router, routed, layer)?;
         let input = self.read(routed)?;
-        let (input, forced) = (self.expected(&input, routed.dtype), self.buffer(self.rows, routed.cols)?);
+        let input = self.expected(&input, routed.dtype);
+        let forced = self.buffer(self.rows, routed.cols)?;
         self.device.write(&mut forced.lock(), &input.rounded)?;
         let scores = self.check_router(Stage::ForcedRouter, &forced, layer)?;
         self.device.experts(&x.lock(), &forced.lock(), self.rows, layer, &mut out.lock());

@@ -16,7 +16,8 @@ use crate::qualify::Verdict;
 const PROMPT_ROWS: usize = 40;
 
 pub(super) fn check(rig: &Rig, features: Features) -> Result<Verdict> {
-    let (first, limit) = (rig.miniature(Size::Small), rig.logits_limit());
+    let first = rig.miniature(Size::Small);
+    let limit = rig.logits_limit();
     let blocks = (PROMPT_ROWS + 1).div_ceil(BLOCK_TOKENS);
     let mut run = Run::new(rig, Size::Small, rig.options(features, PROMPT_ROWS), blocks, 1)?;
     let tokens = sequences(&first.config, 1, PROMPT_ROWS + 1);

@@ -66,7 +66,8 @@ impl Run {
 
     fn fill_pool(&self) -> Result<()> {
         let shape = self.pool.shape();
-        let (size, len) = (shape.dtype.size(), shape.block_bytes() * self.pool.blocks() as usize);
+        let size = shape.dtype.size();
+        let len = shape.block_bytes() * self.pool.blocks() as usize;
         let values = noise(&mut ChaCha8Rng::seed_from_u64(1), DISTINCT_ELEMENTS.min(len / size), 2.0);
         let distinct: Vec<u8> =
             values.into_iter().flat_map(|value| encode(shape.dtype, value).into_iter().take(size)).collect();
@@ -76,7 +77,8 @@ impl Run {
 
     /// Zeroes all recurrent states. Steps change them, so the same step gives the same logits again only after this.
     pub fn clear_states(&self) -> Result<()> {
-        let (shape, first) = (self.pool.shape(), self.pool.blocks() - self.state_blocks as u32);
+        let shape = self.pool.shape();
+        let first = self.pool.blocks() - self.state_blocks as u32;
         let zeros = vec![0; self.state_blocks * shape.layer_bytes()];
         let mut layers = (0..shape.layers as usize).filter(|_| !zeros.is_empty());
         Ok(layers.try_for_each(|layer| self.pool.write(self.pool.offset(layer, first), &zeros))?)
@@ -97,7 +99,8 @@ impl Run {
     /// Runs `step` and returns its rows of logits.
     pub fn logits(&mut self, step: &Step) -> Result<Vec<Vec<f32>>> {
         self.time(step, 1)?;
-        let (rows, vocab) = (step.logit_rows.len(), self.model.config().vocab);
+        let rows = step.logit_rows.len();
+        let vocab = self.model.config().vocab;
         let mut logits = vec![0.0; rows * vocab];
         self.model.logits(&mut self.device, rows, &mut logits)?;
         Ok(logits.chunks(vocab).map(<[f32]>::to_vec).collect())

@@ -34,7 +34,8 @@ impl Case {
     /// Returns the number of rows that gave a token, and how many of those tokens are the host's. Fails if the
     /// logprobs differ, or if only one side rejects a row. `pool` needs an rBlock for every 16 rows.
     pub fn compare(mut self, device: &mut CudaDevice, pool: &KvPool) -> Result<(usize, usize)> {
-        let (rows, vocab) = (self.params.len(), self.vocab);
+        let rows = self.params.len();
+        let vocab = self.vocab;
         // The kernels read the number of rows from the last step's metadata.
         device.begin_step(
             &PositionEncoding::default(),
@@ -55,9 +56,11 @@ impl Case {
         let mut results = Vec::new();
         device.sample(&mut buffer, &requests.collect::<Vec<_>>())?;
         device.read_sampled(&mut results)?;
-        let (mut sampled, mut same) = (0, 0);
+        let mut sampled = 0;
+        let mut same = 0;
         for ((row, params), result) in self.params.iter().enumerate().zip(results) {
-            let (logits, mask) = (&mut self.logits[row * vocab..][..vocab], self.masks[row].as_deref());
+            let logits = &mut self.logits[row * vocab..][..vocab];
+            let mask = self.masks[row].as_deref();
             match (Sampler::new(params, &self.prompt, 0).sample_allowed(logits, mask), samplers[row].accept(result)) {
                 (Err(want), Err(got)) if want == got => {}
                 (Ok((want, want_logprobs)), Ok((got, got_logprobs))) => {
@@ -122,7 +125,8 @@ pub(super) fn check(device: &mut CudaDevice, pool: &KvPool, vocab: usize) -> Res
     ];
     let mut random = ChaCha8Rng::seed_from_u64(0);
     for params in [vec![greedy; 2], filtered, logprobs] {
-        let (rows, mut prompt) = (params.len(), Vec::new());
+        let rows = params.len();
+        let mut prompt = Vec::new();
         let mut logits: Vec<f32> = (0..rows * vocab).map(|_| random.random_range(-32.0..-24.0)).collect();
         for row in logits.chunks_exact_mut(vocab) {
             for index in 0..LIKELY_TOKENS {

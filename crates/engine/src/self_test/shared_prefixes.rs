@@ -23,7 +23,9 @@ pub fn check(rig: &Rig, features: Features) -> Result<Verdict> {
     let options = |features| CudaOptions { min_shared_bytes: 0, ..rig.options(features, SEQUENCES) };
     let start =
         |features| Run::new(rig, Size::Small, options(features), PREFIXES[1] / BLOCK_TOKENS + SEQUENCES, SEQUENCES);
-    let (mut plain, mut sharing, _log) = (start(Features::NONE)?, start(features)?, LaunchLog::start());
+    let mut plain = start(Features::NONE)?;
+    let mut sharing = start(features)?;
+    let _log = LaunchLog::start();
     let has_shared = || launch_log::take().iter().any(|kernel| kernel.starts_with("attention_prefill"));
     for token in 0..STEPS {
         let step = step(&plain, token);
@@ -50,8 +52,11 @@ fn step(run: &Run, token: usize) -> Step {
 
 /// A creditor's partials for the last step, by row, and then all log-sum-exps.
 fn partials(run: &Run, layer: &LayerAttention) -> Result<Vec<Vec<f32>>> {
-    let (step, mut holder, dtype) = (step(run, STEPS - 1), run.device.holder()?, run.device.query_dtype());
-    let (rows, width) = (step.seqs.len(), layer.heads.q_width());
+    let step = step(run, STEPS - 1);
+    let mut holder = run.device.holder()?;
+    let dtype = run.device.query_dtype();
+    let rows = step.seqs.len();
+    let width = layer.heads.q_width();
     let bytes = rows * width * dtype.size();
     let memory = distkv_fabric::Memory::new(2 * bytes + rows * layer.heads.heads * size_of::<f32>())?;
     let mut contents = vec![0; memory.len()];

@@ -13,9 +13,11 @@ const ROWS: usize = 3;
 const WIDTHS: [usize; 2] = [1056, 1000];
 
 pub fn check(rig: &Rig) -> Result<()> {
-    let (mut device, cols) = (rig.gpu.sibling(rig.options(Features::NONE, ROWS))?, WIDTHS[0] + WIDTHS[1]);
+    let mut device = rig.gpu.sibling(rig.options(Features::NONE, ROWS))?;
+    let cols = WIDTHS[0] + WIDTHS[1];
     let pool = device.pool(rig.subject.rank_config.kv_shape(BLOCK_TOKENS, rig.subject.kv_dtype), 1)?;
-    let (mut parts, all) = (device.buffer_f32(ROWS, 2 * WIDTHS[0])?, device.buffer_f32(ROWS, cols)?);
+    let mut parts = device.buffer_f32(ROWS, 2 * WIDTHS[0])?;
+    let all = device.buffer_f32(ROWS, cols)?;
     let values: Vec<f32> = (0..ROWS * 2 * WIDTHS[0]).map(|index| index as f32).collect();
     device.upload(&mut parts, &values)?;
     let step = Step::new(&[vec![0; ROWS]], &[(0, 0..ROWS)], true);

@@ -65,7 +65,8 @@ impl Load {
 fn measure(rig: &Rig, size: Size, options: CudaOptions, loads: &[Load]) -> Result<Vec<(Duration, Vec<Vec<f32>>)>> {
     let most = |of: fn(Load) -> usize| loads.iter().copied().map(of).max().unwrap_or(1);
     // A decode step may be padded.
-    let (max_rows, sequences) = (most(Load::total_rows).next_multiple_of(8), most(|load| load.sequences));
+    let max_rows = most(Load::total_rows).next_multiple_of(8);
+    let sequences = most(|load| load.sequences);
     let options = CudaOptions { max_rows, max_seqs: sequences.next_multiple_of(8), math: rig.subject.math, ..options };
     let mut run = Run::new(rig, size, options, most(Load::blocks), sequences)?;
     let steps = if rig.is_slow() { 1 } else { STEPS };
@@ -105,13 +106,15 @@ pub fn compare_with(rig: &Rig, options: CudaOptions, feature: Feature, loads: &[
 /// Measures decode and prefill steps of a few full-size layers.
 pub fn benchmark(rig: &Rig, features: Features) -> Result<Verdict> {
     let loads = if rig.is_slow() { &[decode(1), prefill(40)][..] } else { &[decode(1), decode(32), prefill(2048)] };
-    let (miniature, times) = (rig.miniature(Size::Full), measure(rig, Size::Full, rig.options(features, 1), loads)?);
+    let miniature = rig.miniature(Size::Full);
+    let times = measure(rig, Size::Full, rig.options(features, 1), loads)?;
     let describe = |(load, (time, _)): (&Load, &(Duration, _))| match load.rows {
         1 => format!("decode at batch {} {time:.1?}", load.sequences),
         rows => format!("prefill of {rows} tokens {time:.1?}"),
     };
     let steps = loads.iter().zip(&times).map(describe).collect::<Vec<_>>().join(", ");
-    let (layers, megabytes) = (miniature.config.layers, miniature.total_bytes() as f64 / 1e6);
+    let layers = miniature.config.layers;
+    let megabytes = miniature.total_bytes() as f64 / 1e6;
     let bandwidth = rig.gpu.properties().memory_bandwidth as f64 / 1e9;
     Ok(Verdict::Passed(format!(
         "{layers} layers of {megabytes:.0} MB in all, on memory rated at {bandwidth:.0} GB/s: {steps}"

@@ -42,7 +42,9 @@ impl Step {
         let mut step = Self::default();
         for (sequence, Range { start, end }) in chunks.iter().cloned() {
             let block = |position: usize| (position / BLOCK_TOKENS * sequences.len() + sequence) as u32;
-            let (row, rows, run) = (step.tokens.len() as u32, (end - start) as u32, step.runs.len() as u32);
+            let row = step.tokens.len() as u32;
+            let rows = (end - start) as u32;
+            let run = step.runs.len() as u32;
             step.sequences.push(sequence as u32);
             step.tokens.extend(&sequences[sequence][start..end]);
             step.slots.extend((start..end).map(|position| RowSlot {

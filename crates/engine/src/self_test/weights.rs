@@ -105,7 +105,8 @@ impl Tensor {
 
     /// As [`matrix`](Self::matrix), with the bytes of only the distinct rows.
     fn first_rows(random: &mut ChaCha8Rng, format: Format, shape @ (rows, cols): (usize, usize), gain: f32) -> Self {
-        let (len, rms) = (rows.min(DISTINCT_ROWS) * cols, gain / (cols as f32).sqrt());
+        let len = rows.min(DISTINCT_ROWS) * cols;
+        let rms = gain / (cols as f32).sqrt();
         // Of the uniform distribution with this RMS.
         let range = 3f32.sqrt() * rms;
         if let Some((block_rows, block_cols)) = format.scale_block {

@@ -17,7 +17,9 @@ pub(super) fn run(shared: &Arc<Shared>, queue: &Mutex<Receiver<BlockCopy>>) {
     // The copiers of the pools that are on a GPU or span several ranks.
     let mut device_copiers = Vec::new();
     for copy in std::iter::from_fn(|| lock(queue).recv().ok()) {
-        let (id, blocks, owner) = (copy.id, copy.blocks, shared.clone());
+        let id = copy.id;
+        let blocks = copy.blocks;
+        let owner = shared.clone();
         let report = move |copied: Vec<bool>| owner.apply(|transfers, now| transfers.handle_copied(now, id, &copied));
         match (&copy.from, &copy.to, &shared.disk) {
             (Place::Disk(names), Place::Pool(_, to), Some(disk)) => {

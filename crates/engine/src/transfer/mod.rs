@@ -100,8 +100,10 @@ impl Shared {
     /// Applies an event to the state machine, and distributes the orders and results that follow from it.
     fn apply<R>(&self, event: impl FnOnce(&mut Transfers<Done>, Duration) -> R) -> R {
         let mut state = lock(&self.state);
-        let (State { transfers, queues, wakes_at }, now) = (&mut *state, self.start.elapsed());
-        let (result, mut messages) = (event(transfers, now), Vec::new());
+        let State { transfers, queues, wakes_at } = &mut *state;
+        let now = self.start.elapsed();
+        let result = event(transfers, now);
+        let mut messages = Vec::new();
         while let Some(order) = transfers.poll_action() {
             match (order, &*queues) {
                 (TransferAction::Deliver(message), _) => messages.push(message),
@@ -136,7 +138,8 @@ impl Shared {
         loop {
             pools().iter().for_each(|pool| pool.cache().notify_on_change(&waker));
             self.apply(Transfers::tick);
-            let (mut state, now) = (lock(&self.state), self.start.elapsed());
+            let mut state = lock(&self.state);
+            let now = self.start.elapsed();
             if state.queues.is_none() {
                 return;
             }
@@ -174,7 +177,9 @@ impl TransferService {
             chunk_bytes: wire::CHUNK_BYTES,
         };
         let (senders, receivers): (Vec<_>, Vec<_>) = transports.iter().map(|_| mpsc::channel()).unzip();
-        let (pool_copies, other_copies, (timer, wake_ups)) = (mpsc::channel(), mpsc::channel(), mpsc::channel());
+        let pool_copies = mpsc::channel();
+        let other_copies = mpsc::channel();
+        let (timer, wake_ups) = mpsc::channel();
         let workers = senders.into_iter().zip(transports.iter().map(|transport| transport.waker())).collect();
         let queues = Queues { workers, pool_copies: pool_copies.0, other_copies: other_copies.0, timer: timer.clone() };
         let staging = Staging::new(pools().first().map(Arc::as_ref), config.slots());
@@ -256,7 +261,8 @@ impl TransferService {
 
     /// After [`Close`](cooperative::RingAction::Close), nothing more is written to the turn's blocks.
     pub fn execute(&self, order: cooperative::RingAction) {
-        let (shared, is_close) = (&self.0.shared, order == cooperative::RingAction::Close);
+        let shared = &self.0.shared;
+        let is_close = order == cooperative::RingAction::Close;
         shared.apply(|transfers, now| transfers.execute(now, order));
         drop(shared.changed.wait_while(lock(&shared.state), |state| is_close && state.transfers.is_pulling()));
     }

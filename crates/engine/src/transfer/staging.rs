@@ -30,7 +30,8 @@ impl Staging {
             return Self::default();
         };
         let pin = || -> Result<Self, MemoryError> {
-            let (staging, mut pinner) = (Self::default(), pool.copier()?);
+            let staging = Self::default();
+            let mut pinner = pool.copier()?;
             for slot in slots {
                 pinner.register(&staging.memory(slot, pool.shape())?)?;
             }
@@ -44,7 +45,8 @@ impl Staging {
 
     /// The memory of a slot, large enough for a chunk of blocks of `shape`.
     pub fn memory(&self, slot: Slot, shape: &KvShape) -> distkv_fabric::Result<Arc<Memory>> {
-        let (mut slots, bytes) = (lock(&self.slots), CHUNK_BYTES.max(shape.block_bytes()));
+        let mut slots = lock(&self.slots);
+        let bytes = CHUNK_BYTES.max(shape.block_bytes());
         if slots.get(&slot).is_none_or(|memory| memory.len() < bytes) {
             slots.insert(slot, Memory::new(bytes)?);
         }

@@ -33,7 +33,8 @@ fn flags(runs: &[(bool, usize)]) -> Vec<bool> {
 #[test]
 fn a_fetch_longer_than_the_ring_has_hits_and_misses_over_every_transport() {
     for (shape, count) in [(LARGE, 80), (SMALL, 9000)] {
-        let (names, source) = (names(1, count), pool(shape, count as u32));
+        let names = names(1, count);
+        let source = pool(shape, count as u32);
         let expected: Vec<_> = (0..count).map(|at| at % 7 != 3 && !(16..24).contains(&at)).collect();
         store(&source, &(0..count).rev().filter(|&at| expected[at]).map(|at| names[at]).collect::<Vec<_>>());
         for kind in KINDS {
@@ -50,9 +51,11 @@ fn a_fetch_longer_than_the_ring_has_hits_and_misses_over_every_transport() {
 
 #[test]
 fn a_long_load_is_divided_among_the_adapters_of_a_transport() {
-    let (mut cluster, mut adapters) = (Cluster::new(), [Kind::Tcp; 3].map(Scripted::new));
+    let mut cluster = Cluster::new();
+    let mut adapters = [Kind::Tcp; 3].map(Scripted::new);
     let node = cluster.node(&[Kind::Tcp; 3], &[pool(LARGE, 192)]);
-    let (holder, names) = (cluster.member(&adapters.each_ref().map(|peer| peer.transport.address())), names(1, 192));
+    let holder = cluster.member(&adapters.each_ref().map(|peer| peer.transport.address()));
+    let names = names(1, 192);
     let load = node.load(Source::Peer(holder), &names);
     // No adapter replies before all have a full window of requests.
     let requests = adapters.each_mut().map(|adapter| [(); 8].map(|()| adapter.next_get()));
@@ -67,7 +70,8 @@ fn a_long_load_is_divided_among_the_adapters_of_a_transport() {
 
 #[test]
 fn a_load_completes_if_an_adapter_is_unreachable_or_the_peer_has_fewer() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 40));
+    let mut cluster = Cluster::new();
+    let names = names(1, 40);
     let holder = cluster.node(&[Kind::Loopback; 3], &[pool(LARGE, 40)]);
     store(&holder.pools[0], &names);
     cluster.change(holder.id, |row| row.profile.cache[1] = bind(Kind::Loopback).address().0);
@@ -81,7 +85,8 @@ fn a_load_completes_if_an_adapter_is_unreachable_or_the_peer_has_fewer() {
 
 #[test]
 fn a_load_of_a_node_without_adapters_ends_and_finds_nothing() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 4));
+    let mut cluster = Cluster::new();
+    let names = names(1, 4);
     let holder = cluster.node(&[Kind::Loopback], &[pool(LARGE, 4)]);
     store(&holder.pools[0], &names);
     assert_eq!(cluster.node(&[], &[pool(LARGE, 4)]).fetch(holder.id, &names), [false; 4]);
@@ -101,7 +106,8 @@ fn more_loads_than_slots_complete_in_both_directions() {
 
 #[test]
 fn one_request_is_served_from_gpu_host_tier_and_disk() {
-    let (dir, names) = (tempfile::tempdir().unwrap(), names(1, 8));
+    let dir = tempfile::tempdir().unwrap();
+    let names = names(1, 8);
     let written = pool(LARGE, 2);
     let pools = vec![written.clone()];
     let config = DiskConfig { dir: dir.path().join("kv"), limit_bytes: Some(1 << 30) };
@@ -121,7 +127,8 @@ fn one_request_is_served_from_gpu_host_tier_and_disk() {
 
 #[test]
 fn another_shape_or_clear_time_is_a_miss() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 3));
+    let mut cluster = Cluster::new();
+    let names = names(1, 3);
     let holder = cluster.node(&[Kind::Loopback], &[pool(SMALL, 4)]);
     store(&holder.pools[0], &names);
     let same_size = cluster.node(&[Kind::Loopback], &[pool(KvShape { kv_heads: 2, head_dim: 2, ..SMALL }, 4)]);
@@ -136,7 +143,8 @@ fn another_shape_or_clear_time_is_a_miss() {
 
 #[test]
 fn a_clear_during_a_fetch_makes_it_a_miss() {
-    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Loopback));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Loopback);
     let node = cluster.node(&[Kind::Loopback], &[pool(SMALL, 4)]);
     let load = node.load(Source::Peer(cluster.member(&[peer.transport.address()])), &names(1, 2));
     let (connection, get) = peer.next_get();
@@ -148,7 +156,8 @@ fn a_clear_during_a_fetch_makes_it_a_miss() {
 
 #[test]
 fn a_block_that_is_evicted_while_it_is_staged_is_a_miss() {
-    let (mut cluster, wanted) = (Cluster::new(), names(1, 4));
+    let mut cluster = Cluster::new();
+    let wanted = names(1, 4);
     let (source, gpu) = gpu_pool(SMALL, 4);
     store(&source, &wanted);
     let evicting = Arc::downgrade(&source);
@@ -164,7 +173,9 @@ fn a_block_that_is_evicted_while_it_is_staged_is_a_miss() {
 fn a_block_that_is_evicted_while_the_transport_reads_it_is_a_miss() {
     // On both transports, the first write waits until the requester polls.
     for kind in [Kind::Loopback, Kind::Shm] {
-        let (mut cluster, mut peer, wanted) = (Cluster::new(), Scripted::new(kind), names(1, 3));
+        let mut cluster = Cluster::new();
+        let mut peer = Scripted::new(kind);
+        let wanted = names(1, 3);
         let holder = cluster.node(&[kind], &[pool(LARGE, 3)]);
         store(&holder.pools[0], &wanted);
         let region = peer.transport.register(&Memory::new(wire::CHUNK_BYTES).unwrap(), Access::RemoteWrite).unwrap();
@@ -183,7 +194,8 @@ fn a_block_that_is_evicted_while_the_transport_reads_it_is_a_miss() {
 
 #[test]
 fn a_failing_copier_causes_misses_on_either_side() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 2));
+    let mut cluster = Cluster::new();
+    let names = names(1, 2);
     let pools = [gpu_pool(SMALL, 2), gpu_pool(SMALL, 2)];
     store(&pools[0].0, &names);
     let [holder, node] = [0, 1].map(|at| cluster.node(&[Kind::Shm], std::slice::from_ref(&pools[at].0)));
@@ -198,7 +210,8 @@ fn a_failing_copier_causes_misses_on_either_side() {
 #[test]
 fn a_load_keeps_what_arrived_before_the_peer_died_or_fell_silent() {
     for (kind, dies) in KINDS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
-        let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(kind));
+        let mut cluster = Cluster::new();
+        let mut peer = Scripted::new(kind);
         cluster.deadline = if dies { PATIENCE * 2 } else { SHORT };
         let node = cluster.node(&[kind], &[pool(LARGE, 72)]);
         let load = node.load(Source::Peer(cluster.member(&[peer.transport.address()])), &names(1, 72));
@@ -216,7 +229,8 @@ fn a_load_keeps_what_arrived_before_the_peer_died_or_fell_silent() {
 
 #[test]
 fn a_load_from_a_silent_peer_ends_when_the_peer_is_declared_dead() {
-    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Tcp));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Tcp);
     cluster.deadline = PATIENCE * 2;
     let node = cluster.node(&[Kind::Tcp], &[pool(LARGE, 8)]);
     let member = cluster.member(&[peer.transport.address()]);
@@ -252,7 +266,9 @@ fn the_slots_of_lost_connections_hold_no_memory() {
 
 #[test]
 fn a_late_write_does_not_reach_a_later_transfer() {
-    let (mut cluster, mut late, mut next) = (Cluster::new(), Scripted::new(Kind::Shm), Scripted::new(Kind::Shm));
+    let mut cluster = Cluster::new();
+    let mut late = Scripted::new(Kind::Shm);
+    let mut next = Scripted::new(Kind::Shm);
     cluster.deadline = SHORT;
     let node = cluster.node(&[Kind::Shm], &[pool(LARGE, 8)]);
     let load = node.load(Source::Peer(cluster.member(&[late.transport.address()])), &names(1, 8));
@@ -271,11 +287,13 @@ fn a_late_write_does_not_reach_a_later_transfer() {
 
 #[test]
 fn an_address_that_does_not_connect_is_skipped() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 2));
+    let mut cluster = Cluster::new();
+    let names = names(1, 2);
     cluster.deadline = SHORT;
     let holder = cluster.node(&[Kind::Tcp], &[pool(SMALL, 2)]);
     store(&holder.pools[0], &names);
-    let (gone, silent) = (bind(Kind::Loopback).address(), bind(Kind::Shm));
+    let gone = bind(Kind::Loopback).address();
+    let silent = bind(Kind::Shm);
     cluster.change(holder.id, |row| drop(row.profile.cache.splice(..0, [gone.0, silent.address().0])));
     let node = cluster.node(&KINDS, &[pool(SMALL, 2)]);
     for _ in 0..2 {
@@ -287,7 +305,8 @@ fn an_address_that_does_not_connect_is_skipped() {
 
 #[test]
 fn stopping_completes_current_and_later_loads() {
-    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Tcp));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Tcp);
     cluster.deadline = PATIENCE * 2;
     let node = cluster.node(&[Kind::Tcp], &[pool(SMALL, 8)]);
     let id = cluster.member(&[peer.transport.address()]);
@@ -305,7 +324,8 @@ fn a_malformed_reply_is_a_miss() {
         |get| Message::Found { id: get.id + 1, found: vec![true; 2] }.encode(),
         |get| Message::Found { id: get.id, found: vec![true; 3] }.encode(),
     ];
-    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Tcp));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Tcp);
     cluster.deadline = PATIENCE * 2;
     let node = cluster.node(&[Kind::Tcp], &[pool(SMALL, 2)]);
     let id = cluster.member(&[peer.transport.address()]);
@@ -319,13 +339,16 @@ fn a_malformed_reply_is_a_miss() {
 
 #[test]
 fn malformed_requests_close_only_their_connection() {
-    let (mut cluster, mut peer, names) = (Cluster::new(), Scripted::new(Kind::Shm), names(1, 2));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Shm);
+    let names = names(1, 2);
     let holder = cluster.node(&[Kind::Shm], &[pool(LARGE, 2)]);
     store(&holder.pools[0], &names);
     let region = peer.transport.register(&Memory::new(wire::CHUNK_BYTES).unwrap(), Access::RemoteWrite).unwrap();
     let key = peer.transport.remote_key(region).unwrap().0;
     let get = cached(LARGE, names.clone(), key);
-    let (hello, encode) = (Hello { instance: InstanceId(9) }.encode(), |get| Message::Get(get).encode());
+    let hello = Hello { instance: InstanceId(9) }.encode();
+    let encode = |get| Message::Get(get).encode();
     for (hello, messages) in [
         (&b"GET / HTTP/1.1"[..], vec![]),
         (&hello[..], vec![vec![0; 3]]),
@@ -348,7 +371,8 @@ fn malformed_requests_close_only_their_connection() {
 #[test]
 fn blocks_are_demoted_from_the_gpu_and_offered_on_to_a_lender() {
     for kind in KINDS {
-        let (mut cluster, names) = (Cluster::new(), names(1, 4));
+        let mut cluster = Cluster::new();
+        let names = names(1, 4);
         let lender = cluster.lender(kind, pool(SMALL, 256));
         let node = cluster.node(&[kind], &[gpu_pool(SMALL, 4).0, pool(SMALL, 32)]);
         store(&node.pools[0], &names);
@@ -365,7 +389,8 @@ fn blocks_are_demoted_from_the_gpu_and_offered_on_to_a_lender() {
 
 #[test]
 fn a_receiver_frees_its_blocks_if_the_offering_peer_dies() {
-    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Tcp));
+    let mut cluster = Cluster::new();
+    let mut peer = Scripted::new(Kind::Tcp);
     let lender = cluster.lender(Kind::Tcp, pool(SMALL, 8));
     let hello = Hello { instance: cluster.member(&[peer.transport.address()]) }.encode();
     let connection = peer.transport.connect(&lender.service.addresses()[0], &hello).unwrap();
@@ -384,7 +409,8 @@ fn a_receiver_frees_its_blocks_if_the_offering_peer_dies() {
 
 #[test]
 fn a_drain_passes_over_a_dead_peer_and_hands_on_both_tiers() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 12));
+    let mut cluster = Cluster::new();
+    let names = names(1, 12);
     let node = cluster.node(&[Kind::Shm], &[gpu_pool(LARGE, 32).0, pool(LARGE, 32)]);
     store(&node.pools[0], &names[..6]);
     store(&node.pools[1], &names[6..]);
@@ -420,7 +446,8 @@ fn lend(cluster: &mut Cluster, names: &[BlockName]) -> (Node, RManager, Node, Le
 
 #[test]
 fn only_the_placed_blocks_of_the_debtors_own_loan_migrate_home() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 21));
+    let mut cluster = Cluster::new();
+    let names = names(1, 21);
     let (creditor, mut manager, debtor, lent) = lend(&mut cluster, &names[..20]);
     // Lent blocks need no names, so a clear does not affect them.
     cluster.change(creditor.id, |row| row.cleared_at = 7);
@@ -434,9 +461,11 @@ fn only_the_placed_blocks_of_the_debtors_own_loan_migrate_home() {
 
 #[test]
 fn blocks_migrate_between_two_creditors_without_passing_through_the_debtor() {
-    let (mut cluster, names) = (Cluster::new(), names(1, 21));
+    let mut cluster = Cluster::new();
+    let names = names(1, 21);
     let (_creditor, _manager, debtor, from) = lend(&mut cluster, &names[..20]);
-    let (other, (sender, done)) = (cluster.lender(Kind::Tcp, pool(LARGE, 32)), mpsc::channel());
+    let other = cluster.lender(Kind::Tcp, pool(LARGE, 32));
+    let (sender, done) = mpsc::channel();
     let to = Destination::Creditor(other.id, names.clone());
     debtor.service.migrate(Move { from, to }, Box::new(move |stored| sender.send(stored).unwrap()));
     assert_eq!(done.recv_timeout(PATIENCE).unwrap(), flags(&[(true, 20), (false, 1)]));
@@ -446,7 +475,8 @@ fn blocks_migrate_between_two_creditors_without_passing_through_the_debtor() {
 
 #[test]
 fn messages_round_trip_and_reject_truncation_and_other_versions() {
-    let (names, ring) = (names(1, 2), RingId { runner: InstanceId(9), serial: 1 });
+    let names = names(1, 2);
+    let ring = RingId { runner: InstanceId(9), serial: 1 };
     let layer = |layer| {
         let selection = Selection::Prompt { ring, end: 4, slice: 2, first: 3, count: 1 };
         Message::Get(Get { id: 5, shape: SMALL, selection, layer, key: vec![4; 9] })

@@ -129,7 +129,8 @@ impl Worker {
 
     fn write(&mut self, peer: PeerId, write: &transfer::Write) -> Result<()> {
         let transfer::Write { id, link, ref key, ref sources, shape, layer } = *write;
-        let (block_bytes, layer_bytes) = (block_bytes(&shape, layer), shape.layer_bytes());
+        let block_bytes = block_bytes(&shape, layer);
+        let layer_bytes = shape.layer_bytes();
         // Each part is its source region, the offsets there and in the peer's slot, and its length.
         let mut parts = Vec::new();
         for (place, positions) in sources {
@@ -153,7 +154,9 @@ impl Worker {
             }
         }
         for &(local, from, to, len) in &parts {
-            let (local_offset, remote_offset, len) = (from as u64, to as u64, len as u64);
+            let local_offset = from as u64;
+            let remote_offset = to as u64;
+            let len = len as u64;
             self.transport.write(peer, Write { local, local_offset, len, remote: key, remote_offset, notify: None })?;
         }
         let connection = self.connections.get_mut(&link).expect("the peer came from this connection");

@@ -31,7 +31,8 @@ impl Fit {
     /// `None` if the node takes no weights.
     pub fn new(updates: &UpdateConfig, weights: &Arc<dyn WeightSource>, has_tower: bool) -> Option<Self> {
         let checkpoint = updates.checkpoint.as_ref()?;
-        let (config, root) = (comparable(&checkpoint.config), updates.root.clone());
+        let config = comparable(&checkpoint.config);
+        let root = updates.root.clone();
         let params = describe(&config, &**weights);
         let text = format!("{:?} {params:?} {:?}", hash_config(&config), checkpoint.name);
         Some(Self {

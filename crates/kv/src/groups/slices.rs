@@ -74,7 +74,10 @@ impl LayerGroups {
         has_indexer: impl Fn(usize) -> bool,
         has_local_entries: impl Fn(usize) -> bool,
     ) -> Vec<Slice> {
-        let (mut slices, mut written, mut indexers, mut with_entries) = (BTreeMap::new(), BTreeSet::new(), 0.., 0..);
+        let mut slices = BTreeMap::new();
+        let mut written = BTreeSet::new();
+        let mut indexers = 0..;
+        let mut with_entries = 0..;
         let mut writes = |group, layer, blocks: Range<usize>, (needed_at, complete_at)| {
             let key = (group, layer, blocks.start);
             slices.entry(key).or_insert(Slice { group, layer, blocks, needed_at, complete_at }).complete_at =

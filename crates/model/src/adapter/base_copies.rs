@@ -37,7 +37,8 @@ impl BaseCopies {
             stored.filter(|_| is_plain).map(|it| Original { file: it.file.clone(), offset: it.offset, dtype })
         };
         let head = if base.config.tied_embeddings { Param::Embedding } else { Param::LmHead };
-        let (rows, hidden) = ([base.config.input_vocab(), base.config.vocab], base.config.hidden);
+        let rows = [base.config.input_vocab(), base.config.vocab];
+        let hidden = base.config.hidden;
         Self { rows, hidden, embedding: original(Param::Embedding), head: original(head) }
     }
 
@@ -52,13 +53,15 @@ impl BaseCopies {
             let remedy = "merge the adapter into the model with PEFT's merge_and_unload(), and serve the result";
             Err(format!("unsupported: the tensor replaces the model's, {how}; {remedy}").into())
         };
-        let (rows, cols) = (self.rows[usize::from(param == Param::LmHead)], self.hidden);
+        let rows = self.rows[usize::from(param == Param::LmHead)];
+        let cols = self.hidden;
         if (copy.rows, copy.cols) != (rows, cols) {
             return differs(format!("and has shape [{}, {}] instead of [{rows}, {cols}]", copy.rows, copy.cols));
         }
         let original = if param == Param::LmHead { &self.head } else { &self.embedding };
         let Some(Original { file, offset, dtype }) = original else { return Ok(()) };
-        let (row_bytes, mut bytes) = (cols * dtype.block_bytes(), Vec::new());
+        let row_bytes = cols * dtype.block_bytes();
+        let mut bytes = Vec::new();
         for first in (0..rows).step_by(ROWS_PER_READ) {
             let copied = copy.row_range(first..rows.min(first + ROWS_PER_READ));
             bytes.resize(copied.rows * row_bytes, 0);

@@ -30,7 +30,8 @@ const EXCESS_BYTES: usize = 1 << 30;
 
 /// The file with the weights of the PEFT directory `dir`, which may be missing.
 pub fn peft_weights(dir: &Path) -> PathBuf {
-    let (usual, pickle) = (dir.join(PEFT_FILES[1]), dir.join(PEFT_PICKLE));
+    let usual = dir.join(PEFT_FILES[1]);
+    let pickle = dir.join(PEFT_PICKLE);
     if !usual.exists() && pickle.exists() { pickle } else { usual }
 }
 
@@ -62,7 +63,8 @@ impl<'a> Pair<'a> {
     /// The update of `target`, whose rows are at `location`; `None` if the shapes differ. Both tensors stack the updates
     /// of `experts` matrices.
     pub fn select(&'a self, target: Target, location: &Location, experts: usize) -> Option<Selection<'a>> {
-        let (Self { a, b, .. }, rank) = (self, self.b.cols);
+        let Self { a, b, .. } = self;
+        let rank = self.b.cols;
         let expert = location.first / (location.rows / experts);
         ((a.rows, a.cols, b.rows) == (experts * rank, target.inputs, location.rows)).then(|| Selection {
             pair: self,
@@ -73,7 +75,8 @@ impl<'a> Pair<'a> {
     }
 
     pub fn mismatch(&self, file: &str, inputs: usize, outputs: usize) -> ModelError {
-        let ([a_rows, a_cols], [b_rows, b_cols]) = ([self.a.rows, self.a.cols], [self.b.rows, self.b.cols]);
+        let [a_rows, a_cols] = [self.a.rows, self.a.cols];
+        let [b_rows, b_cols] = [self.b.rows, self.b.cols];
         let problem = format!(
             "A has shape [{a_rows}, {a_cols}] and B [{b_rows}, {b_cols}], but this model needs [rank, {inputs}] and \
              [{outputs}, rank]; was the adapter made for another model?"
@@ -97,10 +100,12 @@ pub struct AdapterReader {
 
 impl AdapterReader {
     pub fn new(base: &ModelFiles, limits: AdapterLimits) -> Self {
-        let (config, is_gguf) = (base.config.clone(), base.path.is_file());
+        let config = base.config.clone();
+        let is_gguf = base.path.is_file();
         let naming = if is_gguf { families::of(config.family).naming } else { base.params.naming };
         let targets = Arc::new(Targets::new(&config, &*base.weights, limits));
-        let (base_copies, has_tower) = (BaseCopies::new(base), base.vision.is_some());
+        let base_copies = BaseCopies::new(base);
+        let has_tower = base.vision.is_some();
         Self { config, params: OptionalParams { naming, ..base.params }, base_copies, has_tower, is_gguf, targets }
     }
 
@@ -163,7 +168,8 @@ impl AdapterReader {
         pairs: &'a Pairs<'a>,
         select: impl Fn(Target) -> Result<Option<Selection<'a>>>,
     ) -> Result<Adapter> {
-        let (mut updates, mut used) = (Vec::new(), BTreeSet::new());
+        let mut updates = Vec::new();
+        let mut used = BTreeSet::new();
         for (index, &target) in (0..).zip(&self.targets.all) {
             let Some(selection @ Selection { pair, .. }) = select(target)? else { continue };
             let invalid = |problem: String| ModelError::tensor(file, &pair.name, problem);
@@ -188,7 +194,8 @@ impl AdapterReader {
     }
 
     fn factors(&self, target: Target, selection: &Selection<'_>, is_gguf: bool) -> LowRank {
-        let (Selection { pair, ranks, rows, columns }, rank) = (selection, selection.ranks.len());
+        let Selection { pair, ranks, rows, columns } = selection;
+        let rank = selection.ranks.len();
         let mut a = dequantize(&pair.a.row_range(ranks.clone()));
         let mut b = columns_of(&pair.b.row_range(rows.clone()), *columns);
         if let Some(order) = gguf_order(&self.config, target).filter(|_| is_gguf != self.is_gguf) {
@@ -235,7 +242,8 @@ fn gguf_order(config: &ModelConfig, target: Target) -> Option<Vec<usize>> {
                 P::DeltaB | P::DeltaA => (0, shape.value_heads),
                 _ => return None,
             };
-            let (dim, ratio) = (len / shape.value_heads, shape.value_heads / shape.key_heads);
+            let dim = len / shape.value_heads;
+            let ratio = shape.value_heads / shape.key_heads;
             let head = |tiled: usize| tiled % shape.key_heads * ratio + tiled / shape.key_heads;
             Some((0..first).chain((0..len).map(|row| first + head(row / dim) * dim + row % dim)).collect())
         }

@@ -20,7 +20,8 @@ pub(super) fn read(reader: &AdapterReader, path: &Path) -> Result<Adapter> {
 }
 
 pub(super) fn parse(reader: &AdapterReader, file: &str, bytes: &[u8]) -> Result<Adapter> {
-    let (gguf, family) = (gguf::parse(file, bytes)?, families::of(reader.config.family));
+    let gguf = gguf::parse(file, bytes)?;
+    let family = families::of(reader.config.family);
     let text = |key: &str| gguf.get(key).and_then(|value| value.as_str()).unwrap_or_default();
     if text("adapter.type") != "lora" {
         return Err(ModelError::field(file, "adapter.type", "the file is not a LoRA adapter"));
@@ -36,7 +37,8 @@ pub(super) fn parse(reader: &AdapterReader, file: &str, bytes: &[u8]) -> Result<
         return Err(ModelError::field(file, key, "unsupported: this key may change how the adapter is applied"));
     }
     let pairs = pairs(&gguf)?;
-    let (config, params) = (&reader.config, &reader.params);
+    let config = &reader.config;
+    let params = &reader.params;
     let locator = Locator { naming: family.gguf_naming, config, params, has_tensor: &|name| pairs.contains_key(name) };
     reader.assemble((file, true), &pairs, |target: Target| {
         let location = locator.locate(target.param, target.outputs);
@@ -52,7 +54,8 @@ pub(super) fn parse(reader: &AdapterReader, file: &str, bytes: &[u8]) -> Result<
 
 fn pairs<'a>(gguf: &Gguf<'a>) -> Result<Pairs<'a>> {
     let matrix = |tensor: &Tensor<'_>| {
-        let (cols, invalid) = (tensor.dims[0], |problem| ModelError::tensor(gguf.file, tensor.name, problem));
+        let cols = tensor.dims[0];
+        let invalid = |problem| ModelError::tensor(gguf.file, tensor.name, problem);
         let stored = tensor.dtype().zip(gguf.bytes(tensor));
         let (dtype, bytes) = stored.ok_or_else(|| invalid(format!("unsupported: type {}", tensor.kind_name())))?;
         if bytes.is_empty() || dtype.bytes(cols).is_none() {
@@ -70,7 +73,8 @@ fn pairs<'a>(gguf: &Gguf<'a>) -> Result<Pairs<'a>> {
         let other =
             gguf.tensor(&other).ok_or_else(|| ModelError::tensor(gguf.file, &other, "the tensor is missing"))?;
         if half == "lora_a" {
-            let (a, b) = (matrix(tensor)?, matrix(other)?);
+            let a = matrix(tensor)?;
+            let b = matrix(other)?;
             let scale = alpha.map_or(1.0, |alpha| alpha as f32 / b.cols as f32);
             pairs.insert(base.into(), Pair { name: tensor.name.into(), a, b, scale, is_untrained: false });
         }

@@ -157,11 +157,13 @@ impl Targets {
         let mut updates: Vec<(u32, LowRank)> = Vec::new();
         while !bytes.is_empty() {
             let header = take::<u32>(&mut bytes, 2)?;
-            let (index, rank) = (header[0], header[1] as usize);
+            let index = header[0];
+            let rank = header[1] as usize;
             let target = self.all.get(index as usize).filter(|_| updates.last().is_none_or(|last| last.0 < index));
             let target = *target.ok_or("the adapter updates an unknown matrix")?;
             self.check_rank(target, rank)?;
-            let (scales, a) = (take::<f32>(&mut bytes, rank)?, take::<f16>(&mut bytes, rank * target.inputs)?);
+            let scales = take::<f32>(&mut bytes, rank)?;
+            let a = take::<f16>(&mut bytes, rank * target.inputs)?;
             updates.push((index, LowRank { scales, a, b: take(&mut bytes, rank * target.outputs)? }));
         }
         if !updates.iter().all(|(_, factors)| is_finite(factors)) {

@@ -57,7 +57,8 @@ pub(super) fn parse(reader: &AdapterReader, config: &Config, file: &str, bytes: 
 }
 
 fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &SafeTensors<'a>) -> Result<Pairs<'a>> {
-    let (mut pairs, mut names) = (Pairs::new(), tensors.names());
+    let mut pairs = Pairs::new();
+    let mut names = tensors.names();
     names.sort_unstable();
     let get = |name: &str| tensors.tensor(name).map_err(|_| ModelError::tensor(file, name, "the tensor is missing"));
     let mut skipped = 0;
@@ -78,7 +79,8 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
             continue;
         };
         let [a, b] = halves.map(|half| get(&format!("{stem}{half}")));
-        let (a, b) = (a?, b?);
+        let a = a?;
+        let b = b?;
         if !name.ends_with(halves[0]) {
             continue;
         }
@@ -106,8 +108,11 @@ fn pair<'a>(
     (name, module): (&str, &str),
     [a, b]: [&TensorView<'a>; 2],
 ) -> std::result::Result<(String, Pair<'a>), Problem> {
-    let (a, b, mut module) = (matrix(a)?, matrix(b)?, module.to_owned());
-    let (mut tensor, mut count) = (usual_name(reader, &module) + ".weight", 1);
+    let a = matrix(a)?;
+    let b = matrix(b)?;
+    let mut module = module.to_owned();
+    let mut tensor = usual_name(reader, &module) + ".weight";
+    let mut count = 1;
     if let Some((experts, layer)) = fused_experts(reader, &module) {
         let is_stacked =
             !matches!(reader.params.naming.experts, ExpertTensors::Transposed(_) | ExpertTensors::Interleaved);
@@ -120,7 +125,8 @@ fn pair<'a>(
         module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
         (tensor, count) = (fused_key(layer, is_down), mixture.experts);
     }
-    let (rank, alpha) = (config.rank.get(&module)?, config.alpha.get(&module)?);
+    let rank = config.rank.get(&module)?;
+    let alpha = config.alpha.get(&module)?;
     if a.rows as f64 != rank * count as f64 {
         return Err(format!("it has {} rows, which contradicts the rank {rank} in {}", a.rows, PEFT_FILES[0]).into());
     }
@@ -193,10 +199,13 @@ fn select_fused_expert<'a>(
     target: Target,
 ) -> Option<std::result::Result<Selection<'a>, (&'a Pair<'a>, usize)>> {
     let Param::Layer(layer, param) = target.param else { return None };
-    let (expert, mixture) = (param.expert()?, reader.config.experts(layer)?);
-    let (is_down, experts) = (matches!(param, P::ExpertDown(_)), mixture.experts);
+    let expert = param.expert()?;
+    let mixture = reader.config.experts(layer)?;
+    let is_down = matches!(param, P::ExpertDown(_));
+    let experts = mixture.experts;
     let pair @ Pair { a, b, .. } = pairs.get(&fused_key(layer, is_down))?;
-    let (rank, rows) = (a.rows / experts, target.outputs * if is_down { 1 } else { mixture.gating.inputs() });
+    let rank = a.rows / experts;
+    let rows = target.outputs * if is_down { 1 } else { mixture.gating.inputs() };
     if (a.rows, a.cols, b.rows, b.cols) != (rank * experts, target.inputs, rows, a.rows) {
         return Some(Err((pair, rows)));
     }

@@ -34,7 +34,8 @@ fn reader(model: &str, limits: AdapterLimits) -> AdapterReader {
 
 /// Llama's adapter `a`, with these fields of its configuration, and with `edit` applied to its weights' file.
 fn edited(fields: &Value, edit: impl FnOnce(Vec<u8>) -> Vec<u8>) -> TempDir {
-    let (dir, [config, weights]) = (tempfile::tempdir().unwrap(), PEFT_FILES);
+    let dir = tempfile::tempdir().unwrap();
+    let [config, weights] = PEFT_FILES;
     let original = golden(&format!("adapters/{LLAMA}/a"));
     let mut json = json_in(&original.join(config));
     json.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
@@ -58,8 +59,8 @@ fn assert_refused(reader: &AdapterReader, path: &Path, expected: &str) {
 
 #[test]
 fn a_gguf_adapter_fits_a_model_with_tied_embeddings() {
-    let (dir, mut config) =
-        (tempfile::tempdir().unwrap(), json_in(&golden(&format!("models/{LLAMA}.json")))["config"].take());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = json_in(&golden(&format!("models/{LLAMA}.json")))["config"].take();
     config["tie_word_embeddings"] = true.into();
     synth_to(dir.path(), &config, 1, DType::F32).unwrap();
     let reader = AdapterReader::new(&load::open(dir.path()).unwrap(), LIMITS);
@@ -150,7 +151,8 @@ fn a_copy_of_the_head_must_be_the_models() {
     let dir = tempfile::tempdir().unwrap();
     synth_to(dir.path(), &json_in(&golden(&format!("models/{LLAMA}.json")))["config"], 1, DType::F32).unwrap();
     let files = load::open(dir.path()).unwrap();
-    let (reader, head) = (AdapterReader::new(&files, LIMITS), files.weights.get(Param::LmHead).unwrap());
+    let reader = AdapterReader::new(&files, LIMITS);
+    let head = files.weights.get(Param::LmHead).unwrap();
     let with = |values: &[f32]| {
         let shape = [values.len() / head.cols, head.cols];
         edited(&json!({}), |file| with_tensors(&file, &[("lm_head.base_layer.weight", &shape, values)]))
@@ -179,7 +181,8 @@ fn golden_pickle(name: &str) -> Vec<u8> {
 
 #[test]
 fn a_pickle_gives_the_same_adapter_as_safetensors() {
-    let (reader, usual) = (reader(LLAMA, LIMITS), edited(&json!({}), |weights| weights));
+    let reader = reader(LLAMA, LIMITS);
+    let usual = edited(&json!({}), |weights| weights);
     let expected = reader.read(usual.path()).unwrap().id();
     assert_eq!(reader.read(pickled(&golden_pickle("a")).path()).unwrap().id(), expected);
     // As in PEFT, the safetensors take precedence.
@@ -189,7 +192,8 @@ fn a_pickle_gives_the_same_adapter_as_safetensors() {
 
 #[test]
 fn a_pickle_runs_no_code_and_takes_bounded_memory() {
-    let (reader, dir) = (reader(LLAMA, LIMITS), tempfile::tempdir().unwrap());
+    let reader = reader(LLAMA, LIMITS);
+    let dir = tempfile::tempdir().unwrap();
     let created = dir.path().join("created");
     let calls_mkdir = format!("cos\nmkdir\n(V{}\ntR.", created.display());
     assert_refused(&reader, pickled(calls_mkdir.as_bytes()).path(), PEFT_PICKLE);
@@ -216,7 +220,8 @@ fn with_opcodes(opcodes: &[u8], compression: zip::CompressionMethod) -> TempDir 
 
 #[test]
 fn a_pickle_with_anything_but_tensors_is_refused() {
-    let (reader, stored) = (reader(LLAMA, LIMITS), zip::CompressionMethod::Stored);
+    let reader = reader(LLAMA, LIMITS);
+    let stored = zip::CompressionMethod::Stored;
     reader.read(with_opcodes(b"", stored).path()).unwrap();
     assert_refused(&reader, with_opcodes(b"", zip::CompressionMethod::Deflated).path(), "is compressed");
     let item = |value: &[u8]| [b"X\x01\0\0\0k", value, b"s"].concat();
@@ -238,7 +243,8 @@ fn a_pickle_with_anything_but_tensors_is_refused() {
 
 #[test]
 fn a_damaged_pickle_is_refused_or_changes_nothing() {
-    let (reader, file) = (reader(LLAMA, LIMITS), golden_pickle("a"));
+    let reader = reader(LLAMA, LIMITS);
+    let file = golden_pickle("a");
     let expected = reader.read(pickled(&file).path()).unwrap().id();
     for at in (0..file.len()).step_by(211) {
         assert_refused(&reader, pickled(&file[..at]).path(), PEFT_PICKLE);
@@ -294,8 +300,8 @@ fn damaged_files_are_refused() {
     assert_refused(&reader, edited(&json!({"rank_pattern": {"(": 4}}), |file| file).path(), "rank_pattern");
     let exponential = json!({"alpha_pattern": {r"(.*)*(?=x)\2": 4}});
     assert_refused(&reader, edited(&exponential, |file| file).path(), "cannot match the pattern");
-    let (gguf, dir) =
-        (std::fs::read(golden(&format!("adapters/{LLAMA}/a.gguf"))).unwrap(), tempfile::tempdir().unwrap());
+    let gguf = std::fs::read(golden(&format!("adapters/{LLAMA}/a.gguf"))).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for len in (0..gguf.len()).step_by(97) {
         std::fs::write(dir.path().join("a.gguf"), &gguf[..len]).unwrap();
         assert_refused(&reader, &dir.path().join("a.gguf"), "a.gguf");
@@ -304,7 +310,8 @@ fn damaged_files_are_refused() {
 
 #[test]
 fn adapters_must_suit_the_model_and_the_limits() {
-    let (llama, moe) = (golden(&format!("adapters/{LLAMA}")), golden("adapters/qwen3-moe"));
+    let llama = golden(&format!("adapters/{LLAMA}"));
+    let moe = golden("adapters/qwen3-moe");
     assert_refused(&reader(LLAMA, LIMITS), &moe.join("a"), "made for another model");
     assert_refused(&reader("gemma3", LIMITS), &llama.join("a.gguf"), "the adapter is for `llama`");
     let small = AdapterLimits { rank: 7, expert_rank: 0, ..LIMITS };
@@ -315,7 +322,8 @@ fn adapters_must_suit_the_model_and_the_limits() {
 #[test]
 fn damaged_encodings_never_give_the_same_adapter() {
     let reader = reader("qwen3-moe", LIMITS);
-    let (targets, adapter) = (reader.targets(), reader.targets().random(1, 2));
+    let targets = reader.targets();
+    let adapter = reader.targets().random(1, 2);
     let bytes = adapter.encode();
     assert_eq!(targets.decode(&bytes).unwrap(), adapter);
     proptest!(|(at in prop_oneof![0..8usize, 0..bytes.len()], flip in 1..=u8::MAX)| {

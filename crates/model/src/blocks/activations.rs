@@ -5,7 +5,8 @@ use crate::buffers::LayerBuffers;
 use crate::config::Mixer;
 
 pub(crate) fn declare(plan: &mut LayerBuffers<'_>) {
-    let (share, config) = (plan.share, &plan.share.config);
+    let share = plan.share;
+    let config = &plan.share.config;
     for layer in 0..config.layers {
         match config.mixers[layer] {
             Mixer::Attention(kind) => _ = attention::buffers::declare(plan, layer, kind),

@@ -55,7 +55,8 @@ pub(crate) struct RankMerge {
 impl RankMerge {
     /// For `heads` heads with values of `value_dim` elements. `None` if the rank has all tokens.
     pub fn new(kept: &mut BufferPlan, place: TokenPart, heads: usize, value_dim: usize) -> Option<Self> {
-        let (ranks, own) = (place.count as usize, heads / place.count as usize * value_dim);
+        let ranks = place.count as usize;
+        let own = heads / place.count as usize * value_dim;
         (ranks > 1).then(|| Self {
             lse: Exchange::new_f32(kept, place, heads),
             all_lse: kept.buffer_f32("lse of ranks", ranks * heads),

@@ -32,7 +32,8 @@ pub fn check_gpu(device: CudaDevice, model: &EncoderModel, limits: Limits) -> Re
     }
     let small = Limits { rows: limits.rows.min(BATCHES[1].iter().sum()), inputs: BATCHES[1].len() };
     let cpu = CpuDevice::new(CpuOptions { threads: 1, pin: false, max_rows: small.rows, ..CpuOptions::default() })?;
-    let (mut reference, mut gpu) = (Encoder::load(cpu, &part, small)?, Encoder::load(device, &part, small)?);
+    let mut reference = Encoder::load(cpu, &part, small)?;
+    let mut gpu = Encoder::load(device, &part, small)?;
     let hidden = part.config.model.hidden;
     for lengths in BATCHES {
         let inputs = inputs(&part, lengths, small);
@@ -51,7 +52,8 @@ pub fn check_gpu(device: CudaDevice, model: &EncoderModel, limits: Limits) -> Re
 
 /// Inputs of varied tokens, with these `lengths` as far as they fit.
 fn inputs(model: &EncoderModel, lengths: &[usize], limits: Limits) -> Vec<Input> {
-    let (vocab, mut free) = (model.config.model.vocab, limits.rows);
+    let vocab = model.config.model.vocab;
+    let mut free = limits.rows;
     let input = |&len: &usize| {
         let len = len.min(free).min(model.longest_input(limits));
         free -= len;

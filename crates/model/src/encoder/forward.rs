@@ -42,14 +42,18 @@ struct Stream<D: EncoderKernels> {
 impl<D: EncoderKernels> Encoder<D> {
     /// Allocates all memory. The device must take steps of `limits.rows` rows.
     pub fn load(mut device: D, model: &EncoderModel, limits: Limits) -> Result<Self> {
-        let (config, Limits { rows, inputs }) = (&model.config, limits);
+        let config = &model.config;
+        let Limits { rows, inputs } = limits;
         if rows == 0 || inputs == 0 {
             return Err(DeviceError::Unsupported("an encoder's batch must have capacity for one token".into()));
         }
-        let (heads, hidden, longest) = (&config.model.attention, config.model.hidden, model.longest_input(limits));
+        let heads = &config.model.attention;
+        let hidden = config.model.hidden;
+        let longest = model.longest_input(limits);
         device.reserve_encoder(longest, heads)?;
         let source = &mut Upload { device: &mut device, tensors: &model.tensors };
-        let (body, head) = (Builder { source, config }.body(longest)?, Head::load(model)?);
+        let body = Builder { source, config }.body(longest)?;
+        let head = Head::load(model)?;
         device.finish_loading()?;
         model.tensors.release();
         let has_output_norms = config.architecture.names.mlp.output_norm.is_some();
@@ -99,7 +103,8 @@ impl<D: EncoderKernels> Encoder<D> {
     /// Begins a batch, and abandons an unfinished one.
     pub fn start(&mut self, inputs: &[Input]) -> Result<()> {
         self.progress = None;
-        let (rows, limits) = (inputs.iter().map(|input| input.tokens.len()).sum::<usize>(), self.limits);
+        let rows = inputs.iter().map(|input| input.tokens.len()).sum::<usize>();
+        let limits = self.limits;
         if inputs.is_empty() || inputs.len() > limits.inputs || rows > limits.rows {
             let problem = format!("a batch of {} inputs and {rows} tokens is outside {limits:?}", inputs.len());
             return Err(DeviceError::Unsupported(problem));
@@ -115,7 +120,8 @@ impl<D: EncoderKernels> Encoder<D> {
     /// Computes up to `layers` more layers of the batch in one step of the device, and waits for them. After the last
     /// layer, it returns what [`encode`](Self::encode) returns.
     pub fn advance(&mut self, layers: usize) -> Result<Option<Vec<Vec<f32>>>> {
-        let (done, all) = (self.progress.take().expect("a batch was started"), self.body.layers.len());
+        let done = self.progress.take().expect("a batch was started");
+        let all = self.body.layers.len();
         let end = all.min(done.saturating_add(layers.max(1)));
         let asked = Instant::now();
         self.device.begin_batch(&self.batch)?;
@@ -132,7 +138,8 @@ impl<D: EncoderKernels> Encoder<D> {
             return Ok(None);
         }
         self.stream.normalize(&mut self.device, &self.body.last_norm);
-        let (config, inputs) = (&self.model.config, self.batch.inputs.len());
+        let config = &self.model.config;
+        let inputs = self.batch.inputs.len();
         for (index, &mode) in config.pooling.modes.iter().enumerate() {
             self.device.pool_inputs(&self.stream.residual, mode, index * config.model.hidden, &mut self.pooled);
         }
@@ -144,8 +151,12 @@ impl<D: EncoderKernels> Encoder<D> {
 
     fn run_layer(&mut self, index: usize) {
         let Self { device, body, stream, qkv, attended, mlp_scratch, .. } = self;
-        let (layer, model, rows) = (&body.layers[index], &self.model.config.model, self.batch.rows.len());
-        let (heads, window, [rope, local_rope]) = (&model.attention, model.window(index), &body.ropes);
+        let layer = &body.layers[index];
+        let model = &self.model.config.model;
+        let rows = self.batch.rows.len();
+        let heads = &model.attention;
+        let window = model.window(index);
+        let [rope, local_rope] = &body.ropes;
         stream.run_block(device, &layer.attention_norms, rows, |device, x, out| {
             device.project(x, &layer.qkv, false, qkv);
             if let Some(table) = local_rope.as_ref().filter(|_| window.is_some()).or(rope.as_ref()) {
@@ -213,7 +224,8 @@ impl<V> NormWeights<V> {
 }
 
 fn pack(config: &EncoderConfig, input: &Input, batch: &mut PackedBatch) {
-    let (positions, rows) = (config.architecture.positions, input.tokens.len());
+    let positions = config.architecture.positions;
+    let rows = input.tokens.len();
     let skipped = if config.pooling.include_prompt { 0 } else { input.prompt_tokens.min(rows - 1) };
     batch.inputs.push(PackedInput { first: batch.rows.len() as u32, rows: rows as u32, skipped: skipped as u32 });
     // A model with one token type does not tell the segments of a pair apart.

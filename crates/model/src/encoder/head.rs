@@ -39,7 +39,8 @@ impl Head {
 
     /// `pooled` has one vector after another.
     pub fn apply(&mut self, pooled: &[f32]) -> Vec<Vec<f32>> {
-        let (cols, mut outputs) = (self.buffers[0].cols(), Vec::new());
+        let cols = self.buffers[0].cols();
+        let mut outputs = Vec::new();
         for group in pooled.chunks(ROWS * cols) {
             let rows = group.len() / cols;
             self.buffers[0].as_mut_slice()[..group.len()].copy_from_slice(group);

@@ -70,7 +70,9 @@ impl EncoderModel {
 
     /// Says what is wrong with an input that the model cannot compute.
     pub fn check(&self, input: &Input) -> Result<(), String> {
-        let (len, vocab, limit) = (input.tokens.len(), self.config.model.vocab, self.config.model.max_positions);
+        let len = input.tokens.len();
+        let vocab = self.config.model.vocab;
+        let limit = self.config.model.max_positions;
         match input.tokens.iter().find(|&&token| token as usize >= vocab) {
             Some(token) => Err(format!("the token id {token} is outside the vocabulary of {vocab} tokens")),
             None if len == 0 => Err("an input is empty".into()),
@@ -96,7 +98,8 @@ impl EncoderModel {
         const GPU_OVERHEAD: usize = 208 << 20;
         /// Each CPU thread's scratch space, other than for attention.
         const THREAD_OVERHEAD: usize = 256 << 10;
-        let (config, model) = (&self.config, &self.config.model);
+        let config = &self.config;
+        let model = &self.config.model;
         let body = Inventory::of_body(config, self.longest_input(limits).max(1));
         let size = |it: &Spec| self.tensors.find(&it.name).map_or(4, |tensor| tensor.dtype.block_bytes());
         // One layout on the CPU adds two numbers to every block of up to 192 weights.
@@ -106,7 +109,8 @@ impl EncoderModel {
         let weights = body.matrices.iter().map(bytes).sum::<usize>()
             + 4 * body.lengths.iter().sum::<usize>()
             + if on_gpu { 0 } else { head.sum() };
-        let (heads, widest) = (&model.attention, model.ffn.max(model.hidden).max(model.attention.q_width()));
+        let heads = &model.attention;
+        let widest = model.ffn.max(model.hidden).max(model.attention.q_width());
         // The last term is the copy of its input or output that a matmul may make.
         let cols = model.hidden + heads.qkv_width() + heads.q_width() + config.up_width() + model.ffn + widest;
         let (rows, element) = if on_gpu { (limits.rows.next_multiple_of(GPU_ROWS), 2) } else { (limits.rows, 4) };

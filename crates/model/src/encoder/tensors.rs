@@ -27,7 +27,9 @@ pub(crate) struct Tensors {
 impl Tensors {
     /// Opens the weights of `dir` and of its modules' folders, and checks them against the configuration.
     pub fn open(dir: &Path, config: &EncoderConfig) -> Result<Self> {
-        let (names, mut files, mut found) = (&config.architecture.names, Vec::new(), HashMap::new());
+        let names = &config.architecture.names;
+        let mut files = Vec::new();
+        let mut found = HashMap::new();
         for folder in [""].into_iter().chain(config.linear_stages().filter_map(|linear| linear.folder())) {
             let mut of_folder = HashMap::new();
             for path in weight_files(&dir.join(folder))? {

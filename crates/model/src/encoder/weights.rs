@@ -93,9 +93,11 @@ type BodyOf<S> = Body<<S as Source>::Table, <S as Source>::Matrix, <S as Source>
 impl<S: Source> Builder<'_, S> {
     /// `longest` is the length of the longest input.
     pub fn body(&mut self, longest: usize) -> Result<BodyOf<S>> {
-        let (model, architecture) = (&self.config.model, &self.config.architecture);
+        let model = &self.config.model;
+        let architecture = &self.config.architecture;
         let mut table = |name: &str, rows| self.source.table(weight(name, rows, model.hidden));
-        let (is_rotary, types) = (architecture.positions == Positions::Rotary, architecture.token_types);
+        let is_rotary = architecture.positions == Positions::Rotary;
+        let types = architecture.token_types;
         let positions = architecture.positions.first() + model.max_positions;
         let tables = EmbeddingTables {
             words: table(architecture.names.words, model.vocab)?,
@@ -129,7 +131,8 @@ impl<S: Source> Builder<'_, S> {
         let load = |stage: &Stage| {
             Ok(match stage {
                 Stage::Linear(linear) => {
-                    let (ins, outs) = (linear.ins, linear.outs);
+                    let ins = linear.ins;
+                    let outs = linear.outs;
                     let layer = self.projection("", &[&linear.name], &[outs], ins, linear.has_bias)?;
                     let residual = weight(&format!("{}/residual", linear.folder().unwrap_or_default()), outs, ins);
                     let residual = (linear.is_residual && ins != outs).then(|| self.source.matrix(vec![residual]));
@@ -144,9 +147,13 @@ impl<S: Source> Builder<'_, S> {
     }
 
     fn layer(&mut self, index: usize) -> Result<Layer<S::Matrix, S::Vector>> {
-        let (model, architecture) = (&self.config.model, &self.config.architecture);
-        let (names, heads, hidden) = (&architecture.names, &model.attention, model.hidden);
-        let (prefix, mut attention) = (&format!("{}.{index}.", names.layers), names.attention);
+        let model = &self.config.model;
+        let architecture = &self.config.architecture;
+        let names = &architecture.names;
+        let heads = &model.attention;
+        let hidden = model.hidden;
+        let prefix = &format!("{}.{index}.", names.layers);
+        let mut attention = names.attention;
         attention.pre_norm = attention.pre_norm.filter(|_| index > 0 || names.first_norm.is_none());
         let qkv = [heads.q_width(), heads.kv_width(), heads.kv_width()];
         let up = &[model.ffn; 2][..1 + usize::from(architecture.is_gated)];
@@ -155,7 +162,8 @@ impl<S: Source> Builder<'_, S> {
             Some([query, key]) => Some([head_norm(query)?, head_norm(key)?]),
             None => None,
         };
-        let (attention_bias, mlp_bias) = (architecture.attention_bias, architecture.mlp_bias);
+        let attention_bias = architecture.attention_bias;
+        let mlp_bias = architecture.mlp_bias;
         Ok(Layer {
             attention_norms: self.block_norms(prefix, &attention)?,
             qkv: self.projection(prefix, attention.inputs, &qkv, hidden, attention_bias)?,
@@ -233,7 +241,9 @@ fn rope_table(rope: &Rope, positions: usize) -> Vec<f32> {
 
 /// Expands `buckets`, which is `[BUCKETS, heads]`, to a [`relative_bias`](distkv_compute::device::Visibility).
 fn relative_bias(buckets: &[f32], longest: usize) -> Vec<f32> {
-    let (heads, half, exact) = (buckets.len() / BUCKETS, BUCKETS / 2, BUCKETS / 4);
+    let heads = buckets.len() / BUCKETS;
+    let half = BUCKETS / 2;
+    let exact = BUCKETS / 4;
     let bucket = |entry: usize| {
         let distance = entry.abs_diff(longest - 1);
         // Beyond the exact buckets, the squared distance doubles from one to the next.

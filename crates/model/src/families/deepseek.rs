@@ -134,7 +134,8 @@ fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
     // In a file with split up-projections, `key_length` and `value_length` describe the absorbed form.
     let suffix = if reader.is_set("attention.key_length_mla") { "_mla" } else { "" };
     let [key, value] = ["key", "value"].map(|name| format!("attention.{name}_length{suffix}"));
-    let (qk_dim, rope_dim) = (reader.count(&key, MAX_HEAD_DIM)?, reader.count("qk_rope_head_dim", MAX_HEAD_DIM)?);
+    let qk_dim = reader.count(&key, MAX_HEAD_DIM)?;
+    let rope_dim = reader.count("qk_rope_head_dim", MAX_HEAD_DIM)?;
     if qk_dim <= rope_dim {
         return Err(reader.fields.error(&key, format!("{qk_dim} is not above rope.dimension_count ({rope_dim})")));
     }
@@ -168,14 +169,17 @@ pub(super) fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<Parsed
         let size = reader.count(name, limit)?;
         if size % 2 == 0 { Ok(size) } else { Err(reader.fields.error(name, format!("{size} is not an even number"))) }
     });
-    let (rank, rope_dim, nope_dim) = (rank?, rope_dim?, reader.count("qk_nope_head_dim", MAX_HEAD_DIM)?);
-    let (rotary, mut scale) = (reader.rotary(rope_dim)?, ((nope_dim + rope_dim) as f64).powf(-0.5));
+    let rank = rank?;
+    let rope_dim = rope_dim?;
+    let nope_dim = reader.count("qk_nope_head_dim", MAX_HEAD_DIM)?;
+    let rotary = reader.rotary(rope_dim)?;
+    let mut scale = ((nope_dim + rope_dim) as f64).powf(-0.5);
     if let (RopeScaling::Yarn { factor, .. }, Some(fields)) = (&rotary.scaling, reader.rope_fields()?) {
         // This part of YaRN's attention factor applies to the unrotated elements too.
         scale *= yarn_mscale(*factor, fields.number("mscale_all_dim")?.unwrap_or(0.0).max(0.0)).powi(2);
     }
-    let (heads, value_dim) =
-        (reader.count("num_attention_heads", MAX_HEAD_DIM)?, reader.count("v_head_dim", MAX_HEAD_DIM)?);
+    let heads = reader.count("num_attention_heads", MAX_HEAD_DIM)?;
+    let value_dim = reader.count("v_head_dim", MAX_HEAD_DIM)?;
     let shape = LatentShape { heads, rank, nope_dim, rope_dim, padding: 0, value_dim, scale: scale as f32 };
     let mut config = reader.decoder(shape.absorbed(), rotary)?;
     config.model.mixers.fill(Mixer::Latent(LatentKind {

@@ -99,7 +99,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.require("num_key_value_heads", 1)?;
     let heads = reader.heads()?;
     check_dim(reader, "head_dim", heads.head_dim, 16, MAX_COMPRESSED_DIM)?;
-    let ([of_windows, of_entries], outputs) = (ropes(reader, heads.head_dim)?, reader.count("o_groups", MAX_HEAD_DIM)?);
+    let [of_windows, of_entries] = ropes(reader, heads.head_dim)?;
+    let outputs = reader.count("o_groups", MAX_HEAD_DIM)?;
     if !heads.heads.is_multiple_of(outputs) {
         return Err(reader.fields.error("o_groups", format!("{outputs} does not divide the {} heads", heads.heads)));
     }
@@ -136,7 +137,8 @@ fn resolve_interleaved(Rotary { theta, dims, scaling }: &Rotary) -> Rope {
 
 /// The RoPE of the layers that have only a window, and the RoPE of the others.
 fn ropes(reader: &Reader<'_>, head_dim: usize) -> Result<[Rotary; 2]> {
-    let (fields, given) = (reader.fields, reader.rope_fields()?);
+    let fields = reader.fields;
+    let given = reader.rope_fields()?;
     let dims = match fields.number("partial_rotary_factor")? {
         Some(fraction) => (fraction * head_dim as f64) as usize,
         None => fields.count("qk_rope_head_dim", head_dim)?.unwrap_or(head_dim / 8),
@@ -169,7 +171,8 @@ fn ropes(reader: &Reader<'_>, head_dim: usize) -> Result<[Rotary; 2]> {
 
 /// For each layer. `compress_ratios` may have further entries, for prediction heads.
 fn histories(reader: &Reader<'_>, rotated: usize, head_dim: usize) -> Result<Vec<History>> {
-    let (fields, layers) = (reader.fields, reader.layers()?);
+    let fields = reader.fields;
+    let layers = reader.layers()?;
     let rate = |kind: usize, flat: &str| {
         let nested =
             fields.object("compress_rates")?.map_or(Ok(None), |rates| rates.count(KINDS[kind].0, MAX_RATIO))?;

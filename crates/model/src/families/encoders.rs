@@ -197,7 +197,8 @@ const MODERN_BERT: EncoderFamily = EncoderFamily {
                 return Err(reader.fields.error("rope_scaling", "this is not supported; use rope_parameters"));
             }
             let mut config = with_layer_norm(reader, "norm_eps", 1e-5)?;
-            let (period, model) = (reader.count("global_attn_every_n_layers", MAX_LAYERS)?, &mut config.model);
+            let period = reader.count("global_attn_every_n_layers", MAX_LAYERS)?;
+            let model = &mut config.model;
             let by_period = (0..model.layers).map(|layer| layer % period != 0).collect();
             let is_sliding = reader.layer_types("sliding_attention")?.unwrap_or(by_period);
             let window = reader.count("local_attention", MAX_DIM)? as u32 / 2 + 1;

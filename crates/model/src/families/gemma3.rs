@@ -34,7 +34,8 @@ pub(super) const GEMMA3: Description = Description {
     gguf_names: &["gemma3"],
     gguf_keys: &[WINDOW_KEY],
     gguf_fields: |reader| {
-        let (heads, hidden) = (reader.heads()?, reader.count("hidden_size", MAX_DIM)?);
+        let heads = reader.heads()?;
+        let hidden = reader.count("hidden_size", MAX_DIM)?;
         // Gemma 3 27B scales differently, and can be identified only by its layer count.
         Ok(json!({"query_pre_attn_scalar": if reader.layers()? == 62 { hidden / heads.heads } else { heads.head_dim }}))
     },
@@ -53,7 +54,8 @@ pub(super) const GEMMA3: Description = Description {
 
 /// What Gemma 3 and 4 have in common. `config` must have its windows.
 pub fn gemma(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
-    let (model, theta) = (&mut config.model, reader.positive("rope_local_base_freq", 10_000.0)?);
+    let model = &mut config.model;
+    let theta = reader.positive("rope_local_base_freq", 10_000.0)?;
     if !model.windows.is_empty() {
         model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
     }

@@ -69,7 +69,8 @@ fn values_are_keys(fields: &ConfigFields<'_>) -> Result<bool> {
 }
 
 fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (fields, windows) = (reader.fields, windows(reader)?);
+    let fields = reader.fields;
+    let windows = windows(reader)?;
     let heads = AttentionShape { scale: 1.0, ..reader.heads()? };
     let extras = extras(fields, heads, &windows, reader.count("vocab_size", MAX_DIM)?)?;
     let mut rotary = reader.rotary(extras.full_heads.unwrap_or(heads).head_dim)?;
@@ -101,7 +102,8 @@ fn windows(reader: &Reader<'_>) -> Result<Vec<Option<u32>>> {
     }
     let is_unified = reader.fields.string("model_type")? == Some("gemma4_unified_text");
     let window = reader.window()?.unwrap_or(if is_unified { 1024 } else { 512 });
-    let (layers, types) = (reader.layers()?, reader.layer_types("sliding_attention")?);
+    let layers = reader.layers()?;
+    let types = reader.layer_types("sliding_attention")?;
     // The last layer always uses full attention, regardless of `layer_types`.
     let is_sliding = |layer: usize| layer + 1 < layers && types.as_ref().map_or(layer % 6 != 5, |types| types[layer]);
     Ok((0..layers).map(|layer| is_sliding(layer).then_some(window)).collect())
@@ -172,7 +174,8 @@ fn full_heads(fields: &ConfigFields<'_>, heads: AttentionShape, windows: &[Optio
         }
         full = found.unwrap_or(full);
     }
-    let (sliding_width, full_width) = (heads.kv_width(), full.kv_width());
+    let sliding_width = heads.kv_width();
+    let full_width = full.kv_width();
     let fits = full_width > 0 && (sliding_width.is_multiple_of(full_width) || full_width.is_multiple_of(sliding_width));
     if !fits || !full.heads.is_multiple_of(full.kv_heads) || !full.head_dim.is_multiple_of(2) {
         let problem = format!("KV heads {}x{} and {}x{}", full.kv_heads, full.head_dim, heads.kv_heads, heads.head_dim);
@@ -196,7 +199,8 @@ fn per_layer_inputs(fields: &ConfigFields<'_>, vocab: usize) -> Result<Option<To
 
 /// GGUF lists MLP sizes and KV heads layer by layer, where `config.json` has one value for each type of layer.
 fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
-    let (fields, windows) = (reader.fields, windows(reader)?);
+    let fields = reader.fields;
+    let windows = windows(reader)?;
     let layers = windows.len();
     let kv_layers = layers.saturating_sub(reader.count_or_zero("num_kv_shared_layers", MAX_LAYERS)?);
     // A value that is not an array applies to all layers.
@@ -209,7 +213,8 @@ fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
     let differs = |name: &str| fields.error(name, "the value differs between layers of the same type: not supported");
 
     let widths = by_layer("intermediate_size")?;
-    let (ffn, is_wide) = (widths[0], widths[layers - 1] != widths[0]);
+    let ffn = widths[0];
+    let is_wide = widths[layers - 1] != widths[0];
     if (0..layers).any(|layer| widths[layer] != if is_wide && layer >= kv_layers { 2 * ffn } else { ffn }) {
         return Err(differs("intermediate_size"));
     }

@@ -50,7 +50,8 @@ pub(super) const GLM4_MOE: Description = Description {
     gguf_fields: |reader| Ok(json!({"use_qk_norm": reader.has_tensor(0, "attn_q_norm.weight")})),
     gguf_naming: GgufNaming::POST_ATTENTION_NORM,
     describe: |reader| {
-        let (mut config, mut mixture) = (glm(reader)?, reader.with_groups(reader.deepseek_experts()?, true)?);
+        let mut config = glm(reader)?;
+        let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
         mixture.routing.scoring = Scoring::sigmoid_if(!reader.is_gguf() || reader.has_sigmoid_router(true)?);
         (config.model.mixture, config.params.router_correction) = (Some(mixture), true);
         config.params.qk_norm = reader.flag("use_qk_norm")?;

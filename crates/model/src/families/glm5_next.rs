@@ -73,7 +73,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.fields.required("q_lora_rank", reader.nullable("q_lora_rank", MAX_DIM)?)?;
     let mut config = deepseek::with_listed_mlps(reader)?;
     let model = &mut config.model;
-    let (index, (delta, least_log_decay)) = (index(reader, model)?, delta(reader)?);
+    let index = index(reader, model)?;
+    let (delta, least_log_decay) = delta(reader)?;
     let listed = reader.layer_flags("layer_types", |kind| Some(kind == RECURRENT))?;
     let is_recurrent = listed.unwrap_or(reader.all_but_every(4)?);
     if !is_recurrent.contains(&false) {

@@ -85,8 +85,10 @@ pub(super) const GRANITE4: Description = Description {
 };
 
 fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
-    let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
+    let mut config = reader.llama()?;
+    let factor = |name| reader.positive(name, 1.0);
+    let embedding = factor("embedding_multiplier")?;
+    let residual = factor("residual_multiplier")?;
     config.model.extras.logit_scale = (1.0 / factor("logits_scaling")?) as f32;
     // Granite multiplies every sublayer's output by `residual`. Keeping the residual stream divided by `residual` is
     // equivalent: the embedding is divided by it, and RMSNorm, which is otherwise scale-invariant, needs its epsilon

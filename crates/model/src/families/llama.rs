@@ -54,7 +54,8 @@ impl Reader<'_> {
         if self.default("mlp_bias").is_none() {
             self.require("mlp_bias", false)?;
         }
-        let (layers, bias) = (self.layers()?, self.flag("attention_bias")?);
+        let layers = self.layers()?;
+        let bias = self.flag("attention_bias")?;
         let mut max_positions = self.count("max_position_embeddings", MAX_DIM)?;
         if let (RopeScaling::Yarn { factor, original, .. }, false) = (&scaling, self.is_gguf()) {
             max_positions = max_positions.max((factor * original).clamp(1.0, MAX_DIM as f64) as usize);
@@ -78,13 +79,15 @@ impl Reader<'_> {
             extras: Extras { short_rope: resolve_short(theta, dims, &scaling), ..Extras::default() },
             kv_scales: Vec::new(),
         };
-        let (mlp_bias, naming) = (self.flag("mlp_bias")?, self.family.naming);
+        let mlp_bias = self.flag("mlp_bias")?;
+        let naming = self.family.naming;
         let params = OptionalParams { qkv_bias: bias, o_bias: bias, mlp_bias, naming, ..OptionalParams::default() };
         Ok(ParsedConfig { model, params, scaling })
     }
 
     pub fn heads(&self) -> Result<AttentionShape> {
-        let (fields, hidden) = (self.fields, self.count("hidden_size", MAX_DIM)?);
+        let fields = self.fields;
+        let hidden = self.count("hidden_size", MAX_DIM)?;
         let heads = self.count("num_attention_heads", MAX_DIM)?;
         let kv_heads = self.nullable("num_key_value_heads", MAX_DIM)?.unwrap_or(heads);
         if heads % kv_heads != 0 {

@@ -41,7 +41,9 @@ pub(super) const LLAMA4: Description = Description {
 };
 
 fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (mut config, has_rope, has_norm) = (reader.llama()?, layers_with_rope(reader)?, reader.flag("use_qk_norm")?);
+    let mut config = reader.llama()?;
+    let has_rope = layers_with_rope(reader)?;
+    let has_norm = reader.flag("use_qk_norm")?;
     let model = &mut config.model;
     // transformers normalizes after RoPE, which is the same as before it only if RoPE keeps a head's length.
     if has_norm && model.rope.magnitude != 1.0 {
@@ -87,7 +89,8 @@ fn query_scaling(reader: &Reader<'_>) -> Result<Option<QueryScaling>> {
 }
 
 fn feed_forwards(reader: &Reader<'_>) -> Result<Vec<FeedForwardKind>> {
-    let (layers, step) = (reader.layers()?, reader.count("interleave_moe_layer_step", MAX_LAYERS)?);
+    let layers = reader.layers()?;
+    let step = reader.count("interleave_moe_layer_step", MAX_LAYERS)?;
     let listed = reader.fields.raw("moe_layers").map(|list| {
         serde_json::from_value::<Vec<usize>>(list.clone())
             .map_err(|_| reader.fields.error("moe_layers", format!("expected a list of layers, found {}", show(list))))

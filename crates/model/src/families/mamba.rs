@@ -30,7 +30,8 @@ impl Reader<'_> {
     ) -> Result<()> {
         self.require("mamba_proj_bias", false)?;
         self.reject_time_step_limit()?;
-        let (heads, groups) = (self.count(names.heads, MAX_HEAD_DIM)?, self.count(names.groups, MAX_HEAD_DIM)?);
+        let heads = self.count(names.heads, MAX_HEAD_DIM)?;
+        let groups = self.count(names.groups, MAX_HEAD_DIM)?;
         if !heads.is_multiple_of(groups) {
             let problem = format!("{groups} does not divide {} ({heads})", self.fields.name(names.heads));
             return Err(self.fields.error(names.groups, problem));
@@ -67,7 +68,8 @@ impl Reader<'_> {
     /// Reads a GGUF key whose value is 0 for the blocks that lack something, and equal for the others. Returns that value,
     /// and which blocks have it.
     pub(super) fn gguf_by_block(&self, key: &str) -> Result<(u64, Vec<bool>)> {
-        let (value, blocks) = (self.fields.required(key, self.fields.raw(key))?, self.layers()?);
+        let value = self.fields.required(key, self.fields.raw(key))?;
+        let blocks = self.layers()?;
         let by_block = |block: usize| if value.is_array() { value.get(block)?.as_u64() } else { value.as_u64() };
         let values: Option<Vec<_>> = (0..blocks).map(by_block).collect();
         let largest = values.iter().flatten().copied().max().unwrap_or(0);

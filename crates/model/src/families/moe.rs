@@ -55,7 +55,8 @@ pub const DEEPSEEK_KEYS: &[GgufKey] = &[
 impl Reader<'_> {
     /// Experts in every layer, with a softmax over the selected ones. The arguments are field names.
     pub fn experts(&self, count: &str, top_k: &str, ffn: &str) -> Result<Mixture> {
-        let (experts, chosen) = (self.count(count, MAX_EXPERTS)?, self.count(top_k, MAX_EXPERTS)?);
+        let experts = self.count(count, MAX_EXPERTS)?;
+        let chosen = self.count(top_k, MAX_EXPERTS)?;
         if chosen > experts {
             let problem =
                 format!("the value is {chosen}, but there are {experts} experts ({})", self.fields.name(count));
@@ -131,7 +132,8 @@ impl Reader<'_> {
             return Ok(mixture);
         }
         if !mixture.experts.is_multiple_of(count) || size < 2 || chosen * size < mixture.routing.chosen {
-            let (experts, top_k) = (mixture.experts, mixture.routing.chosen);
+            let experts = mixture.experts;
+            let top_k = mixture.routing.chosen;
             let problem =
                 format!("{chosen} of {count} equal groups of {experts} experts cannot supply {top_k} per token");
             return Err(self.fields.error("n_group", problem));

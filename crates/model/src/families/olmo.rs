@@ -32,7 +32,8 @@ pub(super) const OLMO3: Description = Description {
     gguf_matches: |reader| reader.is_set("sliding_window"),
     describe: |reader| {
         let mut config = olmo(reader)?;
-        let (model, theta) = (&mut config.model, reader.positive("rope_theta", 10_000.0)?);
+        let model = &mut config.model;
+        let theta = reader.positive("rope_theta", 10_000.0)?;
         model.windows = reader.periodic_windows(4)?;
         model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
         Ok(config)

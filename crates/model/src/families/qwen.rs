@@ -93,7 +93,8 @@ fn window(reader: &Reader<'_>) -> Result<Option<u32>> {
 
 /// Without `layer_types`, the layers from `max_window_layers` on have the sliding window.
 fn with_windows(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (mut config, types) = (reader.llama()?, reader.layer_types("sliding_attention")?);
+    let mut config = reader.llama()?;
+    let types = reader.layer_types("sliding_attention")?;
     config.model.windows = match (window(reader)?, types) {
         (None, Some(types)) if types.contains(&true) => {
             let problem = "the list has sliding_attention, but use_sliding_window is not true";

@@ -50,7 +50,8 @@ pub(super) const QWEN3_5_MOE: Description = Description {
     gguf_keys: &[KEYS, &[("shared_expert_intermediate_size", "expert_shared_feed_forward_length")]],
     gguf_fields: |reader| {
         // No layer has a dense MLP, so its size may be absent or 0.
-        let (dense, mut fields) = (reader.count_or_zero("intermediate_size", MAX_DIM)?, gguf_fields(reader)?);
+        let dense = reader.count_or_zero("intermediate_size", MAX_DIM)?;
+        let mut fields = gguf_fields(reader)?;
         fields["intermediate_size"] = dense.max(reader.count("moe_intermediate_size", MAX_DIM)?).into();
         Ok(fields)
     },
@@ -114,7 +115,8 @@ pub(super) fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
     if !is_recurrent.contains(&false) {
         return Err(reader.fields.error(field, "a model without attention layers is not supported"));
     }
-    let (attention, delta) = (Mixer::Attention(AttentionKind { gated: true, ..AttentionKind::PLAIN }), delta(reader)?);
+    let attention = Mixer::Attention(AttentionKind { gated: true, ..AttentionKind::PLAIN });
+    let delta = delta(reader)?;
     config.model.mixers =
         is_recurrent.into_iter().map(|is_recurrent| if is_recurrent { delta } else { attention }).collect();
     (config.model.extras.norm_offset, config.params.qk_norm) = (1.0, true);

@@ -73,7 +73,8 @@ pub(super) const QWEN4_MOE: Description = Description {
 
 fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let mut config = qwen3_5::hybrid(reader)?;
-    let (index, model) = (index(reader, &config.model)?, &mut config.model);
+    let index = index(reader, &config.model)?;
+    let model = &mut config.model;
     for mixer in &mut model.mixers {
         if let Mixer::Attention(kind) = mixer {
             kind.index = Some(index);
@@ -84,7 +85,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     if !model.extras.sigmoid_recurrent_gate {
         reader.require("output_gate_type", "silu")?;
     }
-    let (count, rank) = (reader.count("hc_count", MAX_STREAMS)?, reader.count("hc_lowrank", MAX_HEAD_DIM)?);
+    let count = reader.count("hc_count", MAX_STREAMS)?;
+    let rank = reader.count("hc_lowrank", MAX_HEAD_DIM)?;
     model.extras.streams = Some(Streams { count, mixing: Mixing::Gated { rank } });
     model.extras.ngrams = ngram_layers(reader, model)?;
     Ok(config)
@@ -138,7 +140,8 @@ fn ngrams(
 ) -> Result<Ngrams> {
     /// What the seed grows by from one layer to the next, and from one multiplier to the next.
     const STEPS: [u64; 2] = [10_007, 0x9e37_79b9_7f4a_7c15];
-    let (fields, tokens) = (reader.fields, reader.count("ngram_size", NgramHash::MAX_TOKENS)?);
+    let fields = reader.fields;
+    let tokens = reader.count("ngram_size", NgramHash::MAX_TOKENS)?;
     if tokens < 2 {
         return Err(fields.error("ngram_size", "an n-gram has at least 2 tokens"));
     }

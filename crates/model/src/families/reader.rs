@@ -81,7 +81,8 @@ impl Reader<'_> {
         if self.is_gguf() {
             return self.block_flags(name);
         }
-        let (error, layers) = (|problem| self.fields.error(name, problem), self.layers()?);
+        let error = |problem| self.fields.error(name, problem);
+        let layers = self.layers()?;
         let list = match self.fields.raw(name) {
             None => return Ok(None),
             Some(Value::Array(list)) if list.len() == layers => list,
@@ -100,7 +101,8 @@ impl Reader<'_> {
 
     /// Each layer's sliding window. Unless the file says otherwise, one layer in `period` has full attention.
     pub fn periodic_windows(&self, period: usize) -> Result<Vec<Option<u32>>> {
-        let (window, pattern) = (self.window()?, "attention.sliding_window_pattern");
+        let window = self.window()?;
+        let pattern = "attention.sliding_window_pattern";
         let (listed, period) = match self.fields.raw(pattern) {
             _ if !self.is_gguf() => (self.layer_types("sliding_attention")?, period),
             _ if window.is_none() => return Ok(Vec::new()),
@@ -119,7 +121,8 @@ impl Reader<'_> {
     /// [`llama`](Self::llama) without attention biases, and with the same sliding window in all layers, if any.
     pub fn with_one_window(&self) -> Result<ParsedConfig> {
         self.require("attention_bias", false)?;
-        let (mut config, window) = (self.llama()?, self.window()?);
+        let mut config = self.llama()?;
+        let window = self.window()?;
         if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&window.is_none())) {
             return Err(self.fields.error("layer_types", "mixed layer types are not supported for this model_type"));
         }
@@ -130,8 +133,8 @@ impl Reader<'_> {
     /// Manifold-constrained hyper-connections; see [`Mixing::Balanced`].
     pub fn balanced_streams(&self, weighs_last: bool) -> Result<Streams> {
         const MAX_ITERATIONS: usize = 100;
-        let (iterations, eps) =
-            (self.count("hc_sinkhorn_iters", MAX_ITERATIONS)?, self.positive("hc_eps", 1e-6)? as f32);
+        let iterations = self.count("hc_sinkhorn_iters", MAX_ITERATIONS)?;
+        let eps = self.positive("hc_eps", 1e-6)? as f32;
         let count = self.count("hc_mult", MAX_BALANCED_STREAMS)?;
         Ok(Streams { count, mixing: Mixing::Balanced { iterations, eps, weighs_last } })
     }

@@ -14,7 +14,8 @@ pub(super) const SMOLLM3: Description = Description {
     gguf_interleaves_rope: true,
     describe: |reader| {
         reader.reject_windows()?;
-        let (mut config, interval) = (reader.llama()?, reader.fields.count("no_rope_layer_interval", MAX_LAYERS)?);
+        let mut config = reader.llama()?;
+        let interval = reader.fields.count("no_rope_layer_interval", MAX_LAYERS)?;
         // Despite the field's name, 1 marks a layer with RoPE.
         let has_rope = reader.layer_flags("no_rope_layers", |entry| entry.as_u64().map(|entry| entry != 0))?;
         let mixer = |rope| Mixer::Attention(AttentionKind { rope, ..AttentionKind::PLAIN });

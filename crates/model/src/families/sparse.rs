@@ -119,11 +119,13 @@ pub(super) fn with_indexers(
 
 /// An indexer whose keys stand for groups of tokens. The arguments are field names; the `budget` counts tokens.
 pub(super) fn pooled_index(reader: &Reader<'_>, [heads, dim, budget, pooling]: [&str; 4]) -> Result<IndexShape> {
-    let (tokens, group) = (reader.count(budget, MAX_DIM)?, reader.count(pooling, MAX_DIM)?);
+    let tokens = reader.count(budget, MAX_DIM)?;
+    let group = reader.count(pooling, MAX_DIM)?;
     if ![2, 4, 8].contains(&group) {
         return Err(reader.fields.error(pooling, format!("{group} is not 2, 4 or 8")));
     }
-    let (heads, dim) = (reader.count(heads, IndexShape::MAX_HEADS)?, reader.count(dim, IndexShape::MAX_DIM)?);
+    let heads = reader.count(heads, IndexShape::MAX_HEADS)?;
+    let dim = reader.count(dim, IndexShape::MAX_DIM)?;
     let index =
         IndexShape { heads, dim, top_k: tokens / group, pooling: group, pooler: Pooler::Mean, interleaved: false };
     if !tokens.is_multiple_of(group) || index.selected_tokens() > IndexShape::MAX_TOP_K {
@@ -135,7 +137,8 @@ pub(super) fn pooled_index(reader: &Reader<'_>, [heads, dim, budget, pooling]: [
 
 /// Which layers of GLM-5 have an indexer of their own.
 pub(super) fn indexing_layers(reader: &Reader<'_>) -> Result<Vec<bool>> {
-    let (layers, fields) = (reader.layers()?, reader.fields);
+    let layers = reader.layers()?;
+    let fields = reader.fields;
     let is_full = |kind: &str| match kind {
         "full" | "F" => Some(true),
         "shared" | "S" => Some(false),

@@ -107,12 +107,14 @@ pub(crate) struct HeadBuffers<D: Allocator> {
 
 impl<D: Allocator> HeadBuffers<D> {
     pub fn new(device: &mut D, config: &ModelConfig, rows: usize, saved_rows: usize) -> device::Result<Self> {
-        let (hidden, mut narrow) = (config.hidden, None);
+        let hidden = config.hidden;
+        let mut narrow = None;
         if let Some(assistant) = config.assistant() {
             narrow = Some([device.buffer_f32(rows, assistant.hidden)?, device.buffer(rows, assistant.hidden)?]);
         }
         let width = config.final_width();
-        let (residual, saved) = (device.buffer_f32(rows, width)?, device.buffer_f32(saved_rows, width)?);
+        let residual = device.buffer_f32(rows, width)?;
+        let saved = device.buffer_f32(saved_rows, width)?;
         let joined = device.buffer(rows, if config.final_streams().is_some() { width } else { 2 * hidden })?;
         Ok(Self { hidden, residual, joined, saved, narrow })
     }
@@ -131,7 +133,8 @@ impl<D: Device> Forward<'_, D> {
         hook: &mut impl LayerHook<D>,
     ) {
         let Some((head, norm)) = self.weights.head.as_ref().zip(self.weights.final_norm.as_ref()) else { return };
-        let (_head, buffers) = (range(c"head"), self.scratch.head.as_mut().expect(RESERVED));
+        let _head = range(c"head");
+        let buffers = self.scratch.head.as_mut().expect(RESERVED);
         match self.weights.final_reader {
             Some(StreamReader::Gated { .. } | StreamReader::Weighed(..)) => {
                 self.device.copy_slice(&state.residual, rows, 0, &mut buffers.residual)
@@ -156,7 +159,8 @@ impl<D: Device> Forward<'_, D> {
 
     /// Runs a step of the head alone.
     pub fn run_head(&mut self, rows: usize, kind: StepKind, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let (_head, head) = (range(c"head"), self.weights.head.as_ref().expect("the model has a head"));
+        let _head = range(c"head");
+        let head = self.weights.head.as_ref().expect("the model has a head");
         let buffers = self.scratch.head.as_mut().expect(RESERVED);
         self.device.load_rows(&buffers.saved, &mut buffers.residual);
         let head = match head {
@@ -168,10 +172,12 @@ impl<D: Device> Forward<'_, D> {
             return self.store(head, rows, state, hook);
         }
         let (mut pass, Scratch { normed, block, layers, head: buffers, .. }, mut ranks) = self.mixer_pass(rows, hook);
-        let (HeadBuffers { residual, saved, .. }, layer) = (buffers.as_mut().expect(RESERVED), &head.layer);
+        let HeadBuffers { residual, saved, .. } = buffers.as_mut().expect(RESERVED);
+        let layer = &head.layer;
         layer.mixer.start(&mut pass, ranks.as_mut(), normed, layers, &mut state.layers);
         let mixed = layer.mixer.finish(&mut pass, ranks.as_mut(), &mut state.layers);
-        let (MixerPass { device, .. }, stream) = (pass, &mut Stream { rows, residual, normed, ranks });
+        let MixerPass { device, .. } = pass;
+        let stream = &mut Stream { rows, residual, normed, ranks };
         if let Some((_, reader)) = &head.streams {
             layer.finish_on_streams(
                 device,

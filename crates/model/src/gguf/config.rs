@@ -85,7 +85,8 @@ fn detect<'a>(gguf: &'a Gguf<'a>, name: &str) -> Result<Metadata<'a>> {
 
 /// The family's description, adjusted for what llama.cpp's converter does to the weights.
 fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    let (fields, mut config) = (reader.fields, (reader.family.describe)(reader)?);
+    let fields = reader.fields;
+    let mut config = (reader.family.describe)(reader)?;
     if fields.raw("attention.causal").is_some_and(|value| *value != true) {
         return Err(fields.error("attention.causal", "only causal models are supported"));
     }

@@ -20,7 +20,8 @@ use crate::weights::{LayerParam as P, Param};
 /// Permutes each head's rows from the half-split RoPE layout to the interleaved one, as the converter does.
 pub(super) fn interleave_rows(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
     let row = |i: usize| {
-        let (head, i) = (i / head_dim, i % head_dim);
+        let head = i / head_dim;
+        let i = i % head_dim;
         head * head_dim + i / 2 + i % 2 * head_dim / 2
     };
     (0..values.len() / cols).flat_map(|i| values[row(i) * cols..][..cols].to_vec()).collect()

@@ -54,7 +54,8 @@ pub struct Metadata<'a> {
 
 impl<'a> Metadata<'a> {
     pub fn new(gguf: &'a Gguf<'a>, architecture: &str, family: &'static Description) -> Result<Self> {
-        let (prefix, keys) = (format!("{architecture}."), [&family.gguf_keys.concat(), COMMON_KEYS].concat());
+        let prefix = format!("{architecture}.");
+        let keys = [&family.gguf_keys.concat(), COMMON_KEYS].concat();
         let entry = |(_, key): &GgufKey| {
             let name = format!("{prefix}{key}");
             let value = gguf.get(&name).filter(|value| value.as_u64() != Some(0) || !ZERO_IS_NULL.contains(key))?;
@@ -96,7 +97,8 @@ impl<'a> Metadata<'a> {
 
 /// The fields that follow from the tensors, or from several keys.
 fn common_fields(reader: &Reader<'_>) -> Result<Json> {
-    let (fields, gguf) = (reader.fields, reader.gguf.expect("the reader is for a GGUF file"));
+    let fields = reader.fields;
+    let gguf = reader.gguf.expect("the reader is for a GGUF file");
     // The trailing blocks for multi-token prediction (MTP) are not layers of the model.
     let blocks = reader.count("block_count", MAX_LAYERS)?;
     let mtp_layers = reader.count_or_zero("nextn_predict_layers", MAX_LAYERS)?;

@@ -30,7 +30,8 @@ pub fn global_scale(gguf: &Gguf<'_>, tensor: &Tensor<'_>, first: usize, taken: i
     let found = [usual, other].into_iter().filter(|name| !taken(name)).find_map(|name| gguf.tensor(&name));
     let Some(found) = found else { return Ok(1.0) };
     let error = |problem: &str| ModelError::tensor(gguf.file, found.name, problem);
-    let (elements, count) = (found.elements(), tensor.dims.get(2).copied().unwrap_or(1));
+    let elements = found.elements();
+    let count = tensor.dims.get(2).copied().unwrap_or(1);
     if found.kind != 0 || (elements != 1 && elements != count) {
         return Err(error(&format!(
             "the tensor is {} {:?}; expected {count} F32 values",

@@ -33,7 +33,9 @@ const BLOCK_TOKENS: u32 = 16;
 
 /// The logits at every position of a fixed prompt, and those of a draft if the model has a prediction head.
 fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
-    let (config, rows, blocks) = (&files.config, TOKENS as usize, TOKENS / BLOCK_TOKENS);
+    let config = &files.config;
+    let rows = TOKENS as usize;
+    let blocks = TOKENS / BLOCK_TOKENS;
     let options = CpuOptions { threads: 1, pin: false, math: Math::Exact, max_rows: rows, ..CpuOptions::default() };
     let mut device = CpuDevice::new(options).unwrap();
     let mut model = Transformer::load(&mut device, config, files.weights.as_ref(), rows, rows, |_| {}).unwrap();
@@ -231,7 +233,8 @@ impl Conversion {
     }
 
     fn add_mixer_keys(&mut self, json: &Value) {
-        let (config, is_legacy) = (self.files.config.clone(), self.layout == Layout::Legacy);
+        let config = self.files.config.clone();
+        let is_legacy = self.layout == Layout::Legacy;
         let mut list = None;
         if let Mixer::Latent(LatentKind { shape, .. }) = config.mixers[0] {
             let [key, value] = match is_legacy {
@@ -281,7 +284,8 @@ impl Conversion {
             ("ssm.inner_size", shape.value_width()),
             ("block_count", blocks),
         ]);
-        let (mut kv_heads, mut widths) = (vec![0; blocks], vec![0; blocks]);
+        let mut kv_heads = vec![0; blocks];
+        let mut widths = vec![0; blocks];
         for (layer, mixer) in config.mixers.iter().enumerate() {
             if let Mixer::Attention(_) = mixer {
                 kv_heads[config.stored_block(layer)] = config.attention.kv_heads as i32;
@@ -313,7 +317,8 @@ impl Conversion {
     }
 
     fn add_param(&mut self, param: Param, mut cols: usize) {
-        let (config, mut values) = (self.files.config.clone(), dequantize(&self.files.weights.get(param).unwrap()));
+        let config = self.files.config.clone();
+        let mut values = dequantize(&self.files.weights.get(param).unwrap());
         let is_head_norm = matches!(param, Param::Layer(_, P::HeadEmbeddingNorm | P::HeadHiddenNorm | P::HeadNorm));
         let is_norm =
             matches!(param, Param::FinalNorm | Param::Layer(_, P::AttentionNorm | P::MlpNorm | P::QNorm | P::KNorm));
@@ -327,7 +332,8 @@ impl Conversion {
             _ => return self.append("output.weight".into(), cols, values),
         };
         let block = self.block(layer, param);
-        let (at, is_legacy) = (|name: &str| format!("blk.{block}.{name}"), self.layout == Layout::Legacy);
+        let at = |name: &str| format!("blk.{block}.{name}");
+        let is_legacy = self.layout == Layout::Legacy;
         match (param, config.mixers[layer]) {
             (P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps, _) => {
                 return self.scalars.entry(param).or_default().extend(values);
@@ -357,7 +363,8 @@ impl Conversion {
                 return;
             }
             (P::DeltaQkvz, Mixer::Recurrent(shape)) if !is_legacy => {
-                let (k, v) = (shape.key_dim * cols, shape.value_width() / shape.key_heads * cols);
+                let k = shape.key_dim * cols;
+                let v = shape.value_width() / shape.key_heads * cols;
                 for (name, first, len) in [("qkv", 0, k), ("qkv", k, k), ("qkv", 2 * k, v), ("gate", 2 * k + v, v)] {
                     let part = values.chunks(2 * (k + v)).flat_map(|group| &group[first..][..len]);
                     self.append(at(&format!("attn_{name}.weight")), cols, part.copied().collect());
@@ -374,7 +381,8 @@ impl Conversion {
     }
 
     fn name(&self, layer: usize, param: P) -> String {
-        let (is_fused, is_moe) = (self.layout == Layout::Fused, self.files.config.experts(layer).is_some());
+        let is_fused = self.layout == Layout::Fused;
+        let is_moe = self.files.config.experts(layer).is_some();
         let stem = match param {
             P::QBias => return "attn_q.bias".into(),
             P::KBias => return "attn_k.bias".into(),
@@ -471,7 +479,8 @@ fn tile(param: P, shape: DeltaShape, cols: usize, values: &mut [f32]) {
         P::DeltaOut => (0, cols),
         _ => return,
     };
-    let (size, ratio) = (len / shape.value_heads, shape.value_heads / shape.key_heads);
+    let size = len / shape.value_heads;
+    let ratio = shape.value_heads / shape.key_heads;
     for heads in values[first..].chunks_mut(len) {
         let grouped = heads.to_vec();
         for (to, head) in heads.chunks_mut(size).enumerate() {
@@ -489,7 +498,8 @@ fn assert_same_logits_with(adapter: Option<&Path>, golden: &str, changes: &Value
         let conversion = Conversion::new(golden, changes, layout);
         let gguf = conversion.open().unwrap_or_else(|error| panic!("{golden} {layout:?}: {error}"));
         assert_eq!(gguf.config.family, conversion.files.config.family);
-        let (got, want) = (logits(&gguf, adapter), logits(&conversion.files, adapter));
+        let got = logits(&gguf, adapter);
+        let want = logits(&conversion.files, adapter);
         let limit = 1e-4 * want.iter().fold(0.0, |largest, logit| logit.abs().max(largest));
         let wrong = got.iter().zip(&want).position(|(got, want)| !(0.0..limit).contains(&(got - want).abs()));
         assert_eq!(wrong, None, "{golden} {layout:?}");

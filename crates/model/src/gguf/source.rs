@@ -80,8 +80,11 @@ impl WeightSource for GgufWeights {
 
 /// Locates and validates every parameter. Rejects unused tensors if ignoring them would change the model's output.
 pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Located> {
-    let (mut tensors, mut nvfp4, mut scalars) = (HashMap::new(), HashMap::new(), HashMap::new());
-    let (mut packed, mut companions) = (Vec::new(), HashSet::new());
+    let mut tensors = HashMap::new();
+    let mut nvfp4 = HashMap::new();
+    let mut scalars = HashMap::new();
+    let mut packed = Vec::new();
+    let mut companions = HashSet::new();
     let mut total = 0u64;
     let mut used: HashSet<&str> =
         HashSet::from(["rope_freqs.weight", "rope_factors_long.weight", "rope_factors_short.weight"]);

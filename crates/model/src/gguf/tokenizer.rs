@@ -51,7 +51,8 @@ pub fn read_tokenizer(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
     };
     fields["added_tokens"] = tokens.iter().zip(&kinds).filter_map(added).collect();
     let id = |name: &str| crate::gguf::token_id(gguf, name, tokens.len());
-    let (bos, eos) = (id("bos")?, id("eos")?);
+    let bos = id("bos")?;
+    let eos = id("eos")?;
     let prefix = bos.filter(|_| flag(gguf, "tokenizer.ggml.add_bos_token").unwrap_or(add_bos));
     let suffix = eos.filter(|_| flag(gguf, "tokenizer.ggml.add_eos_token").unwrap_or(false));
     Tokenizer::from_fields(gguf.file, fields, [prefix, suffix].map(Vec::from_iter), [bos, eos]).map(Some)
@@ -69,7 +70,8 @@ fn flag(gguf: &Gguf<'_>, name: &str) -> Option<bool> {
 fn merges<'a>(gguf: &Gguf<'a>, tokens: &[&str]) -> Result<Merges<'a>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
     let list = array(gguf, "tokenizer.ggml.merges")?.and_then(|a| a.strings());
-    let (vocab, mut merges) = (bpe::vocab(tokens), Vec::new());
+    let vocab = bpe::vocab(tokens);
+    let mut merges = Vec::new();
     for merge in list.ok_or_else(|| error("the key is missing or not an array of strings".into()))? {
         // Tokens encode spaces as Ġ or ▁, so the first space after the first character is the separator.
         let pair = merge.char_indices().nth(1).and_then(|(from, _)| {

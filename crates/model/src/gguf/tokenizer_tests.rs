@@ -140,7 +140,8 @@ fn added_tokens_keep_their_ids_in_a_vocabulary_with_duplicates() {
         ("tokenizer.ggml.merges", Field::Strs(vec!["Ġ Ġ", "a b"])),
     ];
     let tokenizer = read_tokenizer(&parse("test.gguf", &write(&fields, &[])).unwrap()).unwrap().unwrap();
-    let (text, ids) = ("ab  <｜s｜>", [262, 260, 261]);
+    let text = "ab  <｜s｜>";
+    let ids = [262, 260, 261];
     assert_eq!(tokenizer.encode(text, false).unwrap(), ids);
     assert_eq!(tokenizer.encode_marked(Purpose::Local, text, false).unwrap(), ids);
     assert_eq!(texts(&tokenizer, &[259, 260, 261]), ["  ", "  ", "<｜s｜>"]);

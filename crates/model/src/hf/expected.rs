@@ -143,7 +143,8 @@ pub struct ExpectedWeights {
 impl ExpectedWeights {
     /// `quantization` is the model's `quantization_config`, or null.
     pub fn new(model: &ModelConfig, params: &OptionalParams, quantization: &Value) -> Result<Self> {
-        let (rules, mut tensors) = (rules(quantization)?, HashMap::<_, Tensor>::new());
+        let rules = rules(quantization)?;
+        let mut tensors = HashMap::<_, Tensor>::new();
         for (param, (rows, cols)) in params.all(model) {
             // The experts of a layer have one format.
             let first = match param {

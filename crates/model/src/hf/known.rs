@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn families_list_the_fields_that_they_read() {
-        let (mut unlisted, mut models) = (std::collections::BTreeSet::new(), 0);
+        let mut unlisted = std::collections::BTreeSet::new();
+        let mut models = 0;
         for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/models")).unwrap() {
             let config =
                 serde_json::from_slice::<Value>(&std::fs::read(file.unwrap().path()).unwrap()).unwrap()["config"]

@@ -64,7 +64,8 @@ fn merge(overrides: &Map<String, Value>, config: &mut Value, path: &str) -> Resu
     if !config.is_object() {
         return Ok(());
     }
-    let (before, mut of_text) = (linear_factor(config), Map::new());
+    let before = linear_factor(config);
+    let mut of_text = Map::new();
     // These decide which other fields are read.
     for name in ["model_type", "architectures"] {
         overrides.get(name).into_iter().for_each(|value| config[name] = value.clone());
@@ -72,7 +73,8 @@ fn merge(overrides: &Map<String, Value>, config: &mut Value, path: &str) -> Resu
     for (name, value) in overrides.iter().filter(|(name, _)| !["model_type", "architectures"].contains(&name.as_str()))
     {
         let is_part = name.ends_with("_config") && name != "quantization_config" && config[name].is_object();
-        let (text, is_own) = (&config["text_config"], is_read(config, name).unwrap_or(true));
+        let text = &config["text_config"];
+        let is_own = is_read(config, name).unwrap_or(true);
         if !is_part && is_read(text, name) == Some(true) && (!is_own || text.get(name).is_some()) {
             of_text.insert(name.clone(), value.clone());
         } else if !is_own && !is_part && !value.is_null() {
@@ -95,7 +97,8 @@ fn merge(overrides: &Map<String, Value>, config: &mut Value, path: &str) -> Resu
         }
     }
     // As in vLLM, linear scaling stretches the context, except Gemma 3's, which already is. YaRN says its own length.
-    let (factor, length) = (linear_factor(config), "max_position_embeddings");
+    let factor = linear_factor(config);
+    let length = "max_position_embeddings";
     let is_stretched = config["model_type"].as_str().is_some_and(|kind| kind.contains("gemma3"));
     let stretches = factor != before && !is_stretched && !overrides.contains_key(length);
     if let Some(tokens) = config[length].as_f64().filter(|_| stretches) {
@@ -160,11 +163,11 @@ fn merge_rope(spelling: &str, given: &Value, config: &mut Value) -> Result<(), S
 
 /// Another type of scaling drops the parameters of the file's.
 fn merge_parameters(given: &Map<String, Value>, rope: &mut Value) -> Result<(), String> {
-    let (mut merged, new_type) =
-        (rope.as_object().cloned().unwrap_or_default(), given.get("rope_type").or(given.get("type")));
+    let mut merged = rope.as_object().cloned().unwrap_or_default();
+    let new_type = given.get("rope_type").or(given.get("type"));
     if let Some(kind) = new_type {
-        let (is_other, scales_queries) =
-            (kind.as_str() != rope_type(rope), merged.contains_key("llama_4_scaling_beta"));
+        let is_other = kind.as_str() != rope_type(rope);
+        let scales_queries = merged.contains_key("llama_4_scaling_beta");
         let is_of_scaling = |name: &str| {
             scaling_fields(rope_type(rope).unwrap_or_default()).is_some_and(|fields| fields.contains(&name))
                 && !(scales_queries && name == "original_max_position_embeddings")

@@ -164,7 +164,8 @@ fn check_4bit_weights(weights: &ConfigFields<'_>, kind: &str) -> Result<()> {
 
 /// Requires symmetric 8-bit weights of type `kind`.
 fn check_8bit_weights(weights: &ConfigFields<'_>, kind: &str) -> Result<()> {
-    let (found, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
+    let found = weights.string("type")?;
+    let bits = weights.count("num_bits", 64)?;
     if (found, bits) != (Some(kind), Some(8)) {
         let problem = format!("{bits:?} bits of type {found:?} are not supported; expected 8-bit {kind}");
         return Err(weights.error("num_bits", problem));

@@ -39,7 +39,8 @@ impl ModelFiles {
         let config = join(&self.config, &assistant.config).map_err(|problem| {
             ModelError::path(&assistant.path, format!("this is not an assistant for `{}`: {problem}", self.name))
         })?;
-        let (has_weights, head) = (self.weights.total_bytes() > 0, Placed::new(assistant, &config)?);
+        let has_weights = self.weights.total_bytes() > 0;
+        let head = Placed::new(assistant, &config)?;
         let model = self.expected_weights()?;
         let total_bytes = model.total_bytes() + head.total_bytes();
         let both = Arc::new(Combined { model, head: Arc::new(head), head_layer: self.config.layers, total_bytes });
@@ -86,14 +87,16 @@ struct Placed {
 
 impl Placed {
     fn new(assistant: &ModelFiles, model: &ModelConfig) -> Result<Self> {
-        let (stored, own, has_values) =
-            (assistant.expected_weights()?, &assistant.config, assistant.weights.total_bytes() > 0);
+        let stored = assistant.expected_weights()?;
+        let own = &assistant.config;
+        let has_values = assistant.weights.total_bytes() > 0;
         let first = [own.model_layers(), model.model_layers()];
         let mut placed = Self { stored, first, padded: HashMap::new(), total_bytes: 0 };
         for (from, to) in (first[0]..own.layers).zip(first[1]..) {
             let [few, all] = [own.layer_attention(from).heads, model.layer_attention(to).heads];
             if few.heads < all.heads {
-                let (hidden, width) = (model.layer_hidden(to), all.q_width());
+                let hidden = model.layer_hidden(to);
+                let width = all.q_width();
                 let [q, o] = [LayerParam::Q, LayerParam::O].map(|param| Param::Layer(to, param));
                 let padded = |param, stride| match has_values {
                     true => pad(&placed.values(param), &few, &all, stride),
@@ -115,7 +118,8 @@ impl Placed {
     }
 
     fn values(&self, param: Param) -> Vec<f32> {
-        let (tensor, repacked) = (self.get(param).expect("every layer has it"), self.repacked(param));
+        let tensor = self.get(param).expect("every layer has it");
+        let repacked = self.repacked(param);
         dequantize(&repacked.as_ref().map_or(tensor, |(dtype, bytes)| RawTensor { dtype: *dtype, bytes, ..tensor }))
     }
 }
@@ -132,7 +136,8 @@ fn pad(values: &[f32], few: &AttentionShape, all: &AttentionShape, stride: usize
 impl WeightSource for Placed {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
         let Some((cols, values)) = self.padded.get(&param) else { return self.stored.get(self.locate(param)?) };
-        let (rows, bytes) = (values.len() / cols, bytemuck::cast_slice(values));
+        let rows = values.len() / cols;
+        let bytes = bytemuck::cast_slice(values);
         Some(RawTensor { dtype: DType::F32, rows, cols: *cols, bytes, stored: None, scales: None })
     }
 

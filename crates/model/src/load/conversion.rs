@@ -35,7 +35,8 @@ impl Conversion {
     /// head if it is to classify. It `has_pooling` if sentence-transformers has saved it as an embedding model.
     pub(super) fn prepare(&self, mut config: Value, has_pooling: bool) -> Result<(Value, Option<HeadSource>)> {
         let class = config["architectures"][0].as_str().unwrap_or_default().to_owned();
-        let (source, is_wanted) = (HeadSource::of(&config)?, self.pools == Some(true) || self.task().is_some());
+        let source = HeadSource::of(&config)?;
+        let is_wanted = self.pools == Some(true) || self.task().is_some();
         let bare = class.strip_suffix("Model").filter(|_| is_wanted && !has_pooling);
         let stem = class.strip_suffix(CLASSIFIER_CLASS).or(bare).map(|stem| stem.trim_end_matches("Text"));
         let is_generator = |name: &&str| {
@@ -116,7 +117,8 @@ impl PoolerConfig {
         if let Some(mode) = mode.filter(|mode| own.modes != [*mode]) {
             files.set_pooling(Pooling { modes: vec![mode], ..own })?;
         }
-        let (width, embedding) = (files.output_len(), files.embedding.get_or_insert_default());
+        let width = files.output_len();
+        let embedding = files.embedding.get_or_insert_default();
         if embedding.classifier.is_some() {
             return Ok(());
         }

@@ -68,7 +68,8 @@ pub(super) fn open(
     let config = EncoderConfig { model: model.clone(), architecture, pooling: pooling.clone(), head };
     config.check_head().map_err(|problem| ModelError::file("modules.json", problem))?;
     let mut embedding = EmbeddingConfig { pooling, classifier, ..EmbeddingConfig::default() };
-    let (mut tokenizer, mut tensors) = (None, Arc::new(Tensors::default()));
+    let mut tokenizer = None;
+    let mut tensors = Arc::new(Tensors::default());
     if let Some(dir) = dir {
         embedding = sentence_transformers::read_settings(dir, embedding, (config.output_len(), normalizes), false)?;
         tokenizer = sentence_transformers::with_case(dir, Tokenizer::open(dir)?)?;

@@ -60,7 +60,8 @@ impl ModelFiles {
         let joined = self.config.with_head().or_else(|| super::assistant::join(&self.config, config).ok());
         let Some(config) = joined else { return self };
         // Both checkpoints have the same shapes.
-        let (head_layer, total_bytes) = (self.config.layers, head.total_bytes());
+        let head_layer = self.config.layers;
+        let total_bytes = head.total_bytes();
         Self { config, weights: Arc::new(Combined { model: self.weights, head, head_layer, total_bytes }), ..self }
     }
 }

@@ -173,7 +173,8 @@ pub fn open_with(path: &Path, overrides: &Overrides) -> Result<ModelFiles> {
     if !meta.is_dir() {
         return open_gguf(path, overrides, true);
     }
-    let (mut files, mut safetensors) = (Vec::new(), false);
+    let mut files = Vec::new();
+    let mut safetensors = false;
     for entry in std::fs::read_dir(path).map_err(|e| ModelError::io(path, e))? {
         let file = entry.map_err(|e| ModelError::io(path, e))?.path();
         let is = |extension: &str| file.extension().is_some_and(|e| e.eq_ignore_ascii_case(extension));
@@ -414,7 +415,8 @@ fn split_part(path: &Path) -> Option<SplitPart> {
     let (start, count) = stem.rsplit_once("-of-")?;
     let (name, index) = start.rsplit_once('-')?;
     let number = |text: &str| (text.len() == 5).then(|| text.parse().ok()).flatten();
-    let (index, count) = (number(index)?, number(count)?);
+    let index = number(index)?;
+    let count = number(count)?;
     (1..=count).contains(&index).then(|| SplitPart { name: name.to_owned(), index, count })
 }
 

@@ -46,7 +46,8 @@ impl Modules {
     /// Returns `None` if `dir` has no pooling module.
     pub fn read(dir: &Path) -> Result<Option<Self>> {
         let modules = read_json(&dir.join(MODULES))?;
-        let (list, mut stages) = (modules.as_ref().and_then(Value::as_array).map(Vec::as_slice), Vec::new());
+        let list = modules.as_ref().and_then(Value::as_array).map(Vec::as_slice);
+        let mut stages = Vec::new();
         for (index, module) in list.unwrap_or_default().iter().enumerate() {
             match (index, class(module), module["path"].as_str()) {
                 (0, Some("Transformer"), Some("")) | (1, Some("Pooling"), Some("1_Pooling")) => {}

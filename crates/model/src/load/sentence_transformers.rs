@@ -86,8 +86,10 @@ pub(super) fn read_settings(
     (len, normalizes): (usize, bool),
     has_template: bool,
 ) -> Result<EmbeddingConfig> {
-    let (transformer, model) = (optional(dir, TRANSFORMER)?, optional(dir, MODEL)?);
-    let (transformer, model) = (ConfigFields::new(TRANSFORMER, &transformer)?, ConfigFields::new(MODEL, &model)?);
+    let transformer = optional(dir, TRANSFORMER)?;
+    let model = optional(dir, MODEL)?;
+    let transformer = ConfigFields::new(TRANSFORMER, &transformer)?;
+    let model = ConfigFields::new(MODEL, &model)?;
     let task = if known.classifier.is_some() { &CLASSIFICATION } else { &EMBEDDING };
     check_transformer(&transformer, task)?;
     require(&model, "model_type", task.model_type)?;

@@ -40,7 +40,8 @@ pub(super) fn detect(params: OptionalParams, found: &mut Found, config: &ModelCo
     let weights = |found: &Found, stem: &str| {
         WEIGHTS.iter().find_map(|end| Some((*end, found.get(&format!("{stem}{end}"))?.clone())))
     };
-    let (usual, paired) = (params.naming.experts, ExpertTensors::Paired(module));
+    let usual = params.naming.experts;
+    let paired = ExpertTensors::Paired(module);
     let of_each = PROJECTIONS.map(|names| ExpertTensors::Separate(module, names)).into_iter().chain([paired]);
     let of_all = ["gate_up_proj", "up_proj"].map(|inputs| ExpertTensors::Stacked(module, [inputs, "down_proj"]));
     let own = matches!(usual, ExpertTensors::Separate(..) | ExpertTensors::Stacked(..)).then_some(usual);

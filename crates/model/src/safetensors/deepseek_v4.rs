@@ -60,7 +60,8 @@ pub(super) fn find_table(
 ) -> Result<RepackPlan> {
     let tensor = tensors.required(&location.tensor, &[Dtype::I64, Dtype::I32], &[rows, cols])?;
     let (file, extent) = tensor.extent(DType::F32, (rows, cols), 0..rows * cols * size_of::<f32>());
-    let (repack, used) = (Repack::ExpertTable(ExpertTable { tensor, cols }), vec![location.tensor.clone()]);
+    let repack = Repack::ExpertTable(ExpertTable { tensor, cols });
+    let used = vec![location.tensor.clone()];
     Ok(RepackPlan { repack, file, extent, used })
 }
 

@@ -50,13 +50,16 @@ pub(super) fn find(
 ) -> Result<Option<RepackPlan>> {
     let name = |end: &str| format!("{}{end}", location.tensor);
     let is = |name: &str, dtypes: &[Dtype]| tensors.found.get(name).is_some_and(|t| dtypes.contains(&t.dtype));
-    let (packed, plain, scales) = (name("_packed"), name(""), name("_scale"));
+    let packed = name("_packed");
+    let plain = name("");
+    let scales = name("_scale");
     let by_compressor = is(&packed, &[Dtype::U8]);
     let by_deepseek = is(&plain, &[Dtype::I8, Dtype::U8]) && is(&scales, &[Dtype::F8_E8M0]);
     if !by_compressor && !by_deepseek && !is(&plain, &[Dtype::U8]) {
         return Ok(None);
     }
-    let (codes, out_features) = (if by_compressor { packed } else { plain }, location.rows);
+    let codes = if by_compressor { packed } else { plain };
+    let out_features = location.rows;
     let code_ref = tensors.required(&codes, &[Dtype::U8, Dtype::I8], &[out_features, in_features / 2])?;
     if !in_features.is_multiple_of(BLOCK) {
         let file = tensors.found.get(&codes).map_or("", |tensor| tensors.files[tensor.file].0);
@@ -92,7 +95,8 @@ impl Fp4Weight {
     pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
         let stored = self.first + rows.start..self.first + rows.end;
         let [codes, scales] = [self.codes, self.scales].map(|it| it.rows(inputs, self.out_features, stored.clone()));
-        let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
+        let blocks = self.in_features / BLOCK;
+        let size = self.dtype().block_bytes();
         let fill_nvfp4 = |first: usize, out: &mut [u8], multiplier: f32| {
             for (block, out) in (first..).zip(out.chunks_exact_mut(size)) {
                 out[..4].copy_from_slice(&multiplier.to_le_bytes());

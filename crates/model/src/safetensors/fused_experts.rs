@@ -45,7 +45,9 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
         ExpertTensors::Separate(..) | ExpertTensors::Paired(_) => return None,
     };
     let mixture = config.experts(layer)?;
-    let (experts, ffn, hidden) = (mixture.experts, mixture.ffn, config.hidden);
+    let experts = mixture.experts;
+    let ffn = mixture.ffn;
+    let hidden = config.hidden;
     let (name, shape) = match param {
         P::ExpertGate(0) if !transposed => (gate_up, vec![experts, 2 * ffn, hidden]),
         P::ExpertDown(0) if !transposed => (down, vec![experts, hidden, ffn]),
@@ -97,7 +99,8 @@ pub(super) fn find(
     let expert = expert as usize;
     let slice = ExpertSlice { expert, outs, first, step, rows, ins, values, exponents };
     // The parameter has no contiguous byte range. Assign it an equal share of the expert's bytes.
-    let (expert_len, len) = (values.len / experts, values.len / experts / parts);
+    let expert_len = values.len / experts;
+    let len = values.len / experts / parts;
     let start = expert * expert_len + part * len;
     let shape = if bias { (1, rows) } else { (rows, ins) };
     let (file, extent) = values.extent(slice.dtype(), shape, start..start + len);
@@ -121,7 +124,8 @@ impl ExpertSlice {
 
     /// Repacks `rows` of the parameter's `total` rows.
     pub fn repack(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
-        let (values, dtype) = (self.values.data(inputs), self.dtype());
+        let values = self.values.data(inputs);
+        let dtype = self.dtype();
         // A bias is one row of the parameter.
         let rows = rows.start * (self.rows / total)..rows.end * (self.rows / total);
         let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {

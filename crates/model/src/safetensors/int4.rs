@@ -146,7 +146,8 @@ impl Int4Weight {
         terms: &(impl Fn(usize, usize) -> [f16; 2] + Sync),
     ) -> Vec<u8> {
         const BYTES: usize = DType::Q4_1.block_bytes();
-        let (per_row, per_group) = (self.ins / BLOCK, self.ins / self.groups / BLOCK);
+        let per_row = self.ins / BLOCK;
+        let per_group = self.ins / self.groups / BLOCK;
         let mut bytes = vec![0; rows.len() * per_row * BYTES];
         bytes.as_chunks_mut::<BYTES>().0.par_chunks_mut(BAND * per_row).enumerate().for_each(|(band, blocks)| {
             let first = self.first + rows.start + band * BAND;
@@ -172,8 +173,11 @@ impl Int4Weight {
     }
 
     pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
-        let (outs, groups, size) = (self.outs, self.groups, self.ins / self.groups);
-        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
+        let outs = self.outs;
+        let groups = self.groups;
+        let size = self.ins / self.groups;
+        let codes = self.codes.data(inputs);
+        let scales = self.scales.data(inputs);
         let zeros = self.zeros.map(|zeros| zeros.data(inputs));
         let code = |out: usize, i: usize| match self.packing {
             Packing::Awq => nibble(codes.word(i * (outs / 8) + out / 8), AWQ_ORDER[out % 8]),

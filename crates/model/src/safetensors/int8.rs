@@ -38,7 +38,8 @@ pub(super) fn find(
     location: &Location,
     (rows, ins): (usize, usize),
 ) -> Result<Option<RepackPlan>> {
-    let (name, outs) = (|suffix: &str| format!("{}{suffix}", location.tensor), location.rows);
+    let name = |suffix: &str| format!("{}{suffix}", location.tensor);
+    let outs = location.rows;
     let layouts = [(name(""), Dtype::I8, [outs, ins]), (name("_packed"), Dtype::I32, [outs, ins / 4])];
     let found = layouts.into_iter().find_map(|(codes, dtype, shape)| {
         let tensor = tensors.found.get(&codes).filter(|tensor| tensor.dtype == dtype)?;
@@ -72,7 +73,8 @@ pub(super) fn find(
 
 impl Int8Weight {
     pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
-        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
+        let codes = self.codes.data(inputs);
+        let scales = self.scales.data(inputs);
         let group_size = self.ins / self.groups.max(1);
         let offset = if self.codes.dtype == Dtype::I32 { 128 } else { 0 };
         let bytes = par_fill_rows(rows.len(), self.ins / BLOCK * BYTES, &|row, bytes| {

@@ -225,7 +225,8 @@ pub(crate) fn read_header(
     let parsed = SafeTensors::deserialize(bytes)
         .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
     for (name, view) in parsed.iter() {
-        let (start, len) = (view.data().as_ptr() as usize - bytes.as_ptr() as usize, view.data().len());
+        let start = view.data().as_ptr() as usize - bytes.as_ptr() as usize;
+        let len = view.data().len();
         let tensor = TensorInfo {
             file: index,
             dtype: view.dtype(),
@@ -301,7 +302,8 @@ fn assign(
             let at = files.first().map_or("model.safetensors", |(name, _)| name);
             return Err(ModelError::tensor(at, name, "the tensor is missing"));
         };
-        let (file, full_shape) = (tensor.file, (rows, shape.1));
+        let file = tensor.file;
+        let full_shape = (rows, shape.1);
         let extent =
             check(files[file].0, &name, tensor, full_shape, config.is_linear(param) || param.is_in_host_memory())?
                 .slice_rows(first, shape.0);

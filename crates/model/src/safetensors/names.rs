@@ -68,7 +68,8 @@ pub(super) fn in_layer(config: &ModelConfig, layer: usize, name: String) -> Stri
 }
 
 fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, of: P, rows: usize) -> Location {
-    let (naming, block) = (params.naming, config.stored_block_of(layer, of));
+    let naming = params.naming;
+    let block = config.stored_block_of(layer, of);
     let name = |param| tensor_name(naming, config, Param::Layer(layer, param));
     let whole = |tensor| Location { tensor, first: 0, rows };
     if let Some((tensor, parts)) = naming.fused.iter().find(|(_, parts)| parts.contains(&of)) {

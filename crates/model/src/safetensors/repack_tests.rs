@@ -64,7 +64,9 @@ impl Matrix {
 
     /// Packs the matrix into the tensors of the format `packing`, with names that start with `base`.
     fn tensors(&self, packing: Packing, base: &str) -> Vec<Stored> {
-        let (outs, ins, groups) = (self.outs, self.ins, self.groups());
+        let outs = self.outs;
+        let ins = self.ins;
+        let groups = self.groups();
         // Packs eight 4-bit values per word; `at(row, column, n)` gives nibble `n`.
         let pack = |rows: usize, columns: usize, at: &dyn Fn(usize, usize, usize) -> u32| -> Vec<u8> {
             let word = |r: usize, c: usize| (0..8).fold(0, |word, n| word | at(r, c, n) << (4 * n));
@@ -261,7 +263,8 @@ fn unsupported_bit_widths_and_shapes_are_rejected() {
 /// gpt-oss: gate and up features are interleaved, and 32 values take 16 bytes and one exponent.
 #[test]
 fn experts_in_mxfp4_are_read() {
-    let (experts, ffn) = (3, 32);
+    let experts = 3;
+    let ffn = 32;
     let config = json!({
         "model_type": "gpt_oss", "hidden_size": HIDDEN, "intermediate_size": ffn, "num_hidden_layers": 1, "head_dim": 16,
         "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 24, "max_position_embeddings": 64,
@@ -279,7 +282,8 @@ fn experts_in_mxfp4_are_read() {
             tensors.push((name.to_owned(), view.dtype(), view.shape().to_vec(), view.data().to_vec()));
             continue;
         }
-        let (ins, outs) = (view.shape()[1], view.shape()[2]);
+        let ins = view.shape()[1];
+        let outs = view.shape()[2];
         let blocks = experts * outs * ins / 32;
         let codes = (0..blocks * 16).map(noise).collect();
         let exponents = (0..blocks).map(|i| 120 + noise(i) % 10).collect();
@@ -335,7 +339,9 @@ fn fp4_model(dir: &Path, tool: &Tool) {
             tensors.push((name.to_owned(), view.dtype(), view.shape().to_vec(), view.data().to_vec()));
             continue;
         }
-        let (outs, ins, (dtype, share)) = (view.shape()[0], view.shape()[1], tool.scales);
+        let outs = view.shape()[0];
+        let ins = view.shape()[1];
+        let (dtype, share) = tool.scales;
         let codes = (0..outs * ins / 2).map(byte).collect();
         tensors.push((format!("{name}{}", tool.codes), Dtype::U8, vec![outs, ins / 2], codes));
         let scales = (0..outs * ins / share).map(scale_code).collect();
@@ -392,7 +398,8 @@ fn fp4_weights_are_read() {
                 dequantize_row(dtype, bytes, &mut row);
                 for (i, got) in row.iter().enumerate() {
                     let at = out * ins + i;
-                    let (code, scale) = (byte(at / 2) >> (4 * (at % 2)) & 15, scale_code(at / tool.scales.1));
+                    let code = byte(at / 2) >> (4 * (at % 2)) & 15;
+                    let scale = scale_code(at / tool.scales.1);
                     let scale = match &tool.global {
                         Some(("_scale_2", _, all)) => distkv_compute::e4m3::to_f32(scale) * all,
                         Some((_, _, all)) => distkv_compute::e4m3::to_f32(scale) * all.recip(),
@@ -447,7 +454,8 @@ fn check_int8(format: &str) {
                 tensors.push((name.to_owned(), view.dtype(), view.shape().to_vec(), view.data().to_vec()));
                 continue;
             }
-            let (outs, ins) = (view.shape()[0], view.shape()[1]);
+            let outs = view.shape()[0];
+            let ins = view.shape()[1];
             tensors.push(if format == "pack-quantized" {
                 let word =
                     |w: usize| (0..4).fold(0, |word, n| word | (i32::from(byte(4 * w + n) as i8) + 128) << (8 * n));

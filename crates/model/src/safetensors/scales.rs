@@ -127,7 +127,8 @@ pub(super) fn reject_unused(file: &str, name: &str, unused: &HashMap<String, Ten
 
 fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usize)) -> Result<OwnedScales> {
     let error = |problem: String| ModelError::tensor(file, name, problem);
-    let (high, wide) = (rows.div_ceil(BLOCK), cols.div_ceil(BLOCK));
+    let high = rows.div_ceil(BLOCK);
+    let wide = cols.div_ceil(BLOCK);
     let block = match *tensor.shape.as_slice() {
         [] | [1] | [1, 1] => (rows, cols),
         [n] | [n, 1] if n == rows => (1, cols),

@@ -298,7 +298,8 @@ fn invalid_scales_name_the_tensor() {
         let tensor = header.remove(from).unwrap();
         header.insert(to.to_owned(), tensor);
     };
-    let (scale, inverse) = (format!("{GATE}_scale"), format!("{GATE}_scale_inv"));
+    let scale = format!("{GATE}_scale");
+    let inverse = format!("{GATE}_scale_inv");
     let error = error_after(Scaling::Tensor, &|header| rename(header, &scale, "spare"));
     assert!(error.contains(GATE) && error.contains("neither") && error.contains("_scale_inv"), "{error}");
     let error = error_after(Scaling::Block, &|header| header[&inverse]["shape"] = json!([2, 3]));

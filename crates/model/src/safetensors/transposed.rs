@@ -25,7 +25,8 @@ pub(super) fn columns(
         columns: &(dyn Fn(usize) -> usize + Sync),
         count: usize,
     ) -> Vec<u8> {
-        let (values, height) = (bytes.as_chunks::<N>().0, bytes.len() / N / width);
+        let values = bytes.as_chunks::<N>().0;
+        let height = bytes.len() / N / width;
         let mut out = vec![[0; N]; count * height];
         out.par_chunks_mut(TILE * height).enumerate().for_each(|(tile, out)| {
             let columns = Vec::from_iter((tile * TILE..count).take(TILE).map(columns));
@@ -46,7 +47,8 @@ pub(super) fn columns(
 impl TensorRef {
     /// The bytes of `rows` of the `total` rows, in whichever order the matrix is stored.
     pub(super) fn rows<'a>(&self, inputs: &Inputs<'a>, total: usize, rows: Range<usize>) -> Cow<'a, [u8]> {
-        let (bytes, row) = (self.data(inputs).bytes, self.len / total);
+        let bytes = self.data(inputs).bytes;
+        let row = self.len / total;
         match self.is_transposed {
             true => columns(bytes, self.dtype.bitsize() / 8, total, |at| rows.start + at, rows.len()).into(),
             false => bytes[rows.start * row..rows.end * row].into(),

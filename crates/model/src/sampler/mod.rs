@@ -213,7 +213,8 @@ impl Sampler {
         if !params.is_greedy() {
             rng.set_word_pos(generated.len() as u128 * WORDS_PER_DRAW);
         }
-        let (penalties, mut params) = (Penalties::new(params, prompt, generated), params.clone());
+        let penalties = Penalties::new(params, prompt, generated);
+        let mut params = params.clone();
         let steering = Steering::new(&mut params, generated);
         Self { params, penalties, rng, steering }
     }
@@ -329,7 +330,9 @@ impl Sampler {
     }
 
     fn sample_token(&mut self, logits: &mut [f32], mut max: f32, allowed: Option<&[u32]>) -> Result<u32, SampleError> {
-        let (params, bias, allowed) = (&self.params, self.steering.bias(), allowed.or(self.steering.allowed()));
+        let params = &self.params;
+        let bias = self.steering.bias();
+        let allowed = allowed.or(self.steering.allowed());
         for &(token, bias) in bias {
             // A suppressed EOS token may be outside the vocabulary.
             if let Some(logit) = logits.get_mut(token as usize) {
@@ -374,7 +377,8 @@ impl Sampler {
 
     /// `row` is what a random draw has left of the logits: the weights of the candidates.
     fn logprobs_of_weights(&self, row: &[f32], token: u32) -> TokenLogprobs {
-        let (normalizer, mut top) = (ops::sum(row).ln(), Vec::new());
+        let normalizer = ops::sum(row).ln();
+        let mut top = Vec::new();
         let logprob = |weight: f32| (f64::from(weight).ln() - normalizer) as f32;
         ops::top(row, self.params.logprobs.unwrap_or(0) as usize, &mut top);
         let top = top.into_iter().filter(|(_, weight)| *weight > 0.0).map(|(token, weight)| (token, logprob(weight)));
@@ -413,7 +417,8 @@ fn place(top: &[(u32, f32)], token: u32) -> Option<u32> {
 
 /// As among the top logprobs, ties go to the lower id.
 fn rank(scores: &[f32], token: u32) -> u32 {
-    let ((before, after), own) = (scores.split_at(token as usize), scores[token as usize]);
+    let (before, after) = scores.split_at(token as usize);
+    let own = scores[token as usize];
     1 + (before.iter().filter(|it| **it >= own).count() + after.iter().filter(|it| **it > own).count()) as u32
 }
 

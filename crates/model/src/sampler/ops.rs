@@ -198,7 +198,8 @@ fn sorted_nucleus<T>(
                 return None;
             }
         }
-        let (picked, mut kept) = (&scratch.picked[..], 0.0);
+        let picked = &scratch.picked[..];
+        let mut kept = 0.0;
         let reached = picked.iter().position(|&(weight, _)| {
             kept += f64::from(weight);
             kept >= target

@@ -81,14 +81,17 @@ pub(super) struct Steering {
 impl Steering {
     /// Takes the bias and the rules out of `params`.
     pub fn new(params: &mut SamplingParams, generated: &[u32]) -> Self {
-        let (rules, bias) = (params.rules.take().map(Arc::<TokenRules>::from), std::mem::take(&mut params.logit_bias));
+        let rules = params.rules.take().map(Arc::<TokenRules>::from);
+        let bias = std::mem::take(&mut params.logit_bias);
         let reasoning = match rules.as_ref().and_then(|rules| rules.reasoning.as_ref()) {
             None => Reasoning::Over,
             Some(budget) if budget.starts.is_empty() => Reasoning::with(budget.tokens),
             Some(_) => Reasoning::Awaited,
         };
         let longest = rules.iter().flat_map(|rules| rules.sequences()).map(Vec::len).max().unwrap_or(0);
-        let (least, recent, given) = (Default::default(), Vec::new(), bias.len());
+        let least = Default::default();
+        let recent = Vec::new();
+        let given = bias.len();
         let mut steering = Self { rules, least, generated: 0, recent, longest, reasoning, bias, given };
         generated.iter().for_each(|token| steering.follow(*token));
         steering.update_bias();
@@ -130,7 +133,8 @@ impl Steering {
         self.recent.push(token);
         self.recent.drain(..self.recent.len().saturating_sub(self.longest));
         let Some(ReasoningBudget { starts, ends, forced, tokens }) = &rules.reasoning else { return };
-        let (recent, has_ended) = (&self.recent, ends.iter().any(|end| self.recent.ends_with(end)));
+        let recent = &self.recent;
+        let has_ended = ends.iter().any(|end| self.recent.ends_with(end));
         self.reasoning = match self.reasoning {
             Reasoning::Awaited if starts.contains(recent) => Reasoning::with(*tokens),
             Reasoning::Awaited if starts.iter().any(|start| start.starts_with(recent)) => Reasoning::Awaited,
@@ -180,7 +184,8 @@ mod tests {
     /// before every token, which must change nothing.
     fn output(rules: TokenRules, temperature: f32, wanted: &[u32]) -> Vec<u32> {
         let params = SamplingParams { temperature, seed: Some(1), rules: Some(rules.into()), ..Default::default() };
-        let (mut sampler, mut tokens) = (Sampler::new(&params, &[], 0), Vec::new());
+        let mut sampler = Sampler::new(&params, &[], 0);
+        let mut tokens = Vec::new();
         for token in wanted {
             let mut logits = [0.0; VOCAB];
             (logits[0], logits[*token as usize]) = (1.0, 2.0);
@@ -192,7 +197,8 @@ mod tests {
     }
 
     fn reasoning(starts: &[&[u32]], tokens: usize) -> TokenRules {
-        let (starts, ends) = (starts.iter().map(|it| it.to_vec()).collect(), vec![vec![6, 7], vec![5]]);
+        let starts = starts.iter().map(|it| it.to_vec()).collect();
+        let ends = vec![vec![6, 7], vec![5]];
         TokenRules {
             reasoning: Some(ReasoningBudget { starts, ends, forced: vec![6, 7], tokens }),
             ..Default::default()

@@ -203,7 +203,8 @@ proptest! {
 fn device_sampling_advances_the_rng_only_on_accept() {
     let params = SamplingParams { seed: Some(7), presence_penalty: 0.5, ..SamplingParams::default() };
     let logits: Vec<f32> = (0..50).map(|i| ((i * 31 % 17) as f32) / 4.0).collect();
-    let (mut host, mut device) = (Sampler::new(&params, &[1, 2], 0), Sampler::new(&params, &[1, 2], 0));
+    let mut host = Sampler::new(&params, &[1, 2], 0);
+    let mut device = Sampler::new(&params, &[1, 2], 0);
     for _ in 0..20 {
         let first = device.device_params(0, logits.len()).uniform;
         assert_eq!(device.device_params(0, logits.len()).uniform, first, "the RNG advanced before accept");
@@ -224,8 +225,11 @@ fn processed_logprobs_are_the_frequencies_of_the_draws() {
         (SamplingParams { min_p: 0.1, logit_bias: vec![(5, 3.0)], ..base }, 4),
     ] {
         let processed = SamplingParams { processed_logprobs: true, ..params.clone() };
-        let ([mut raw, mut sampler], draws) = ([&params, &processed].map(|it| Sampler::new(it, &[], 3)), 40_000);
-        let (row, mut counts, mut top) = ([1.0, 0.0, -1.0, 2.0, 0.5, -2.0], [0; 6], Vec::new());
+        let [mut raw, mut sampler] = [&params, &processed].map(|it| Sampler::new(it, &[], 3));
+        let draws = 40_000;
+        let row = [1.0, 0.0, -1.0, 2.0, 0.5, -2.0];
+        let mut counts = [0; 6];
+        let mut top = Vec::new();
         for _ in 0..draws {
             let (token, Some(logprobs)) = sampler.sample(&mut row.clone()).unwrap() else { panic!("no logprobs") };
             assert_eq!(token, raw.sample(&mut row.clone()).unwrap().0);

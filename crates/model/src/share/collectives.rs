@@ -83,8 +83,8 @@ impl<D: Allocator> GatheredLogits<D> {
     pub(crate) fn new(device: &mut D, share: &Share, rows: usize) -> Result<Self> {
         let columns: Vec<_> = (0..share.split.ranks).map(|rank| share.split.vocab(share.model.vocab, rank)).collect();
         let widest = columns.iter().map(Range::len).max().unwrap_or(0);
-        let (all, parts) =
-            (device.buffer_f32(rows, share.model.vocab)?, device.buffer_f32(rows, columns.len() * widest)?);
+        let all = device.buffer_f32(rows, share.model.vocab)?;
+        let parts = device.buffer_f32(rows, columns.len() * widest)?;
         Ok(Self { all, parts, columns, tensor_rank: share.tensor_rank })
     }
 }

@@ -60,7 +60,8 @@ impl Share {
     /// The part of `0..len` that `rank` has, unless it has all.
     fn part(&self, axis: Axis, param: Param, len: usize, rank: usize) -> Option<Vec<Range<usize>>> {
         let layer = if let Param::Layer(layer, _) = param { layer } else { 0 };
-        let (group, groups) = (rank / self.split.token_ranks, self.split.head_groups());
+        let group = rank / self.split.token_ranks;
+        let groups = self.split.head_groups();
         Some(match axis {
             Axis::InputTokens => vec![self.embedded.clone()],
             Axis::OutputTokens => vec![self.vocab.clone()],

@@ -70,7 +70,8 @@ impl RankLinks for NcclHandle {
 
 /// Everything besides the steps that determines a rank's padding, CUDA graphs and data types.
 fn settings(device: &CudaDevice) -> [(&'static str, usize); 8] {
-    let (options, gpu) = (device.options(), device.properties());
+    let options = device.options();
+    let gpu = device.properties();
     [
         ("number of SMs", gpu.multiprocessors as usize),
         ("compute capability", (gpu.capability.0 * 10 + gpu.capability.1) as usize),
@@ -128,8 +129,10 @@ impl Nccl {
 
     /// Each rank fills one row of a table, and an all-reduce gives them all rows.
     fn compare_settings(&self, device: &mut CudaDevice) -> Result<()> {
-        let (own, ranks) = (settings(device), self.teams.layout.tensor);
-        let (mut table, mut x) = (vec![own.map(|_| 0.0); ranks], device.buffer_f32(ranks, own.len())?);
+        let own = settings(device);
+        let ranks = self.teams.layout.tensor;
+        let mut table = vec![own.map(|_| 0.0); ranks];
+        let mut x = device.buffer_f32(ranks, own.len())?;
         table[self.teams.layout.tensor_rank(self.teams.index)] = own.map(|(_, value)| value as f32);
         device.upload(&mut x, table.as_flattened())?;
         self.enqueue(device, Operation::Sum, &x, ranks);
@@ -198,7 +201,8 @@ impl Collectives<CudaDevice> for Nccl {
 
     /// The parts of a single row need no reordering.
     fn all_gather(&mut self, device: &mut CudaDevice, parts: Parts<'_, CudaDevice>, rows: usize) {
-        let (operation, Parts { place, all, staging, .. }) = (Operation::GatherFrom(own_address(&parts, rows)), parts);
+        let operation = Operation::GatherFrom(own_address(&parts, rows));
+        let Parts { place, all, staging, .. } = parts;
         if rows == 1 {
             return self.enqueue(device, operation, all, rows);
         }
@@ -207,7 +211,8 @@ impl Collectives<CudaDevice> for Nccl {
     }
 
     fn reduce_scatter(&mut self, device: &mut CudaDevice, parts: Parts<'_, CudaDevice>, rows: usize) {
-        let (operation, Parts { place, all, staging, .. }) = (Operation::ScatterTo(own_address(&parts, rows)), parts);
+        let operation = Operation::ScatterTo(own_address(&parts, rows));
+        let Parts { place, all, staging, .. } = parts;
         if rows == 1 {
             return self.enqueue(device, operation, all, rows);
         }

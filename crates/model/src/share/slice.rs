@@ -66,7 +66,8 @@ impl<'a> CowTensor<'a> {
         }
         let from = repacked.unwrap_or(tensor.dtype);
         let dtype = if cut.splits_blocks(from) { DType::F16 } else { from };
-        let (row_bytes, chunk) = (size(dtype, cols), TASK_BYTES.div_ceil(size(from, tensor.cols)));
+        let row_bytes = size(dtype, cols);
+        let chunk = TASK_BYTES.div_ceil(size(from, tensor.cols));
         let mut bytes = vec![0; rows * row_bytes];
         let mut rest = bytes.as_mut_slice();
         for range in &ranges[0] {

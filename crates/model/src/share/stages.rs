@@ -60,7 +60,8 @@ pub(super) struct StageWeights {
 /// Divides the layers so that the KV of the most tokens fits into the stages' `memory` alongside their weights. If
 /// the weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
 pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u64]) -> Vec<Range<usize>> {
-    let (count, last_start) = (config.layers, last_start(config));
+    let count = config.layers;
+    let last_start = last_start(config);
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
     let has_kv = |layer: usize| {
@@ -121,7 +122,8 @@ fn cheapest(
             best[stage + 1][end] = (0..end).filter_map(from).min_by(|a, b| a.0.total_cmp(&b.0));
         }
     }
-    let (mut ranges, mut end) = (vec![0..0; stages], layers);
+    let mut ranges = vec![0..0; stages];
+    let mut end = layers;
     for stage in (0..stages).rev() {
         ranges[stage] = best[stage + 1][end]?.1..end;
         end = ranges[stage].start;

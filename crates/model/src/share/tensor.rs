@@ -58,7 +58,8 @@ impl TensorSplit {
         };
         let shared = config.mixture.as_ref().map_or(0, |mixture| mixture.shared);
         let token_ranks = if config.divides_latents() { ranks } else { 1 };
-        let (dense_unit, shared_unit) = (unit(config.ffn, false), unit(shared, true));
+        let dense_unit = unit(config.ffn, false);
+        let shared_unit = unit(shared, true);
         Ok(Self { ranks, token_ranks, divides_queries: false, dense_unit, shared_unit })
     }
 
@@ -133,7 +134,8 @@ impl TensorSplit {
             return self.assistant_ffn(assistant.ffn, rank);
         }
         // KV-sharing layers may have a wider MLP.
-        let (part, factor) = (self.part(model.ffn, self.dense_unit, rank), model.dense_ffn(layer) / model.ffn);
+        let part = self.part(model.ffn, self.dense_unit, rank);
+        let factor = model.dense_ffn(layer) / model.ffn;
         part.start * factor..part.end * factor
     }
 

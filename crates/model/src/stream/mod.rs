@@ -124,7 +124,8 @@ impl WeightStream {
     /// The bytes of the repack inputs of a parameter that the share holds, or else of its tensor, of which only the
     /// share's rows are valid. Empty if the parameter is not stored in a file.
     pub(super) fn take(&mut self, param: Param) -> Result<Vec<TensorBytes>, Problem> {
-        let (plan, is_first_use) = (self.plan.clone(), self.taken.insert(param));
+        let plan = self.plan.clone();
+        let is_first_use = self.taken.insert(param);
         let take_extent = |&extent: &usize| {
             let index = self.slots.binary_search_by_key(&plan.extents[extent].span, |slot| slot.span);
             let index = index.expect("the share holds the parameter");
@@ -192,11 +193,15 @@ impl WeightStream {
     }
 
     fn start(&self, index: usize) -> Receiver<SpanResult> {
-        let (plan, source, (sender, receiver)) = (self.plan.clone(), self.chunk_source.clone(), sync_channel(1));
-        let (span, chunks) = (self.slots[index].span, self.slots[index].chunks.clone());
+        let plan = self.plan.clone();
+        let source = self.chunk_source.clone();
+        let (sender, receiver) = sync_channel(1);
+        let span = self.slots[index].span;
+        let chunks = self.slots[index].chunks.clone();
         let progress = Progress::of_this_thread();
         self.threads.spawn_fifo(move || {
-            let (span, source) = (&plan.spans[span], source.as_deref());
+            let span = &plan.spans[span];
+            let source = source.as_deref();
             // Nobody receives the result if loading has failed meanwhile.
             let _ = sender.send(read_span(&plan.files[span.file], span, &chunks, source, &progress));
         });
@@ -210,13 +215,15 @@ fn slots(plan: &ReadPlan, source: &dyn WeightSource, share: &Share) -> Vec<Slot>
     for (&param, extents) in plan.params.iter().filter(|(param, _)| share.holds(**param)) {
         let rows = share.row_bytes(source, param);
         for &extent in extents {
-            let (span, range) = (plan.extents[extent].span, plan.range_of(extent));
+            let span = plan.extents[extent].span;
+            let range = plan.range_of(extent);
             let chunks = plan.spans[span].len.div_ceil(CHUNK_BYTES);
             let new = || Slot { span, chunks: vec![false; chunks], end: 0, uses: 0, buffer: Buffer::Absent };
             let slot: &mut Slot = slots.entry(span).or_insert_with(new);
             slot.uses += 1;
             for part in rows.as_deref().unwrap_or(&[Range { start: 0, end: range.len() }]) {
-                let (start, end) = (range.start + part.start, range.start + part.end);
+                let start = range.start + part.start;
+                let end = range.start + part.end;
                 slot.chunks[start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES)].fill(true);
             }
         }

@@ -47,7 +47,8 @@ impl ReadPlan {
     pub fn new(config: &ModelConfig, source: &dyn WeightSource) -> Self {
         let mut params: Vec<_> = possible_params(config).collect();
         params.sort_by_key(|param| load_order(*param));
-        let (mut plan, mut known) = (Self::default(), HashMap::new());
+        let mut plan = Self::default();
+        let mut known = HashMap::new();
         for part in params.chunk_by(|a, b| load_order(*a).0 == load_order(*b).0) {
             let first = plan.extents.len();
             for &param in part {

@@ -47,7 +47,8 @@ fn open(dir: &Path, config: &Value) -> ModelFiles {
 
 /// Loads a share, and returns its stream.
 fn load_share(files: &ModelFiles, partition: &Partition, rank: usize, recorder: &Arc<Recorder>) -> WeightStream {
-    let (share, weights) = (partition.share(rank), &*files.weights);
+    let share = partition.share(rank);
+    let weights = &*files.weights;
     let mut stream = WeightStream::new(weights, &share, Some(recorder.clone())).unwrap();
     let mut device = CpuDevice::new(CpuOptions { threads: 1, ..CpuOptions::default() }).unwrap();
     let groups = Some(partition.local_groups(16, KvDtype::F32));
@@ -75,7 +76,8 @@ fn assert_is_read_once(files: &ModelFiles, name: &str) {
     assert_eq!(stream.hash(&files.config, &*files.weights, vec![checksums]), Ok(mapped_hash(files)), "{name}");
     let mut requests = recorder.0.lock().unwrap().clone();
     requests.sort_by_key(|range| range.start);
-    let (mut end, mut repeated) = (0, 0);
+    let mut end = 0;
+    let mut repeated = 0;
     for request in &requests {
         repeated += end.clamp(request.start, request.end) - request.start;
         end = end.max(request.end);
@@ -103,7 +105,8 @@ fn every_family_is_loaded_and_hashed_with_one_read_of_each_byte() {
 #[test]
 fn a_layers_small_tensors_are_read_in_one_request() {
     let dir = tempfile::tempdir().unwrap();
-    let (files, recorder) = (open(dir.path(), &large_config()), Arc::new(Recorder::default()));
+    let files = open(dir.path(), &large_config());
+    let recorder = Arc::new(Recorder::default());
     load_share(&files, &partition(&files, 1, 1), 0, &recorder);
     assert_eq!(recorder.0.lock().unwrap().len(), 5 + 5 + 2 + 1);
     assert_eq!(recorder.bytes(), files.weights.total_bytes());
@@ -113,10 +116,13 @@ fn a_layers_small_tensors_are_read_in_one_request() {
 fn ranks_read_only_the_chunks_of_their_rows_and_get_the_hash_of_one_device() {
     let dir = tempfile::tempdir().unwrap();
     let files = open(dir.path(), &large_config());
-    let (partition, weights) = (partition(&files, 2, 2), &*files.weights);
-    let (mut shares, mut last) = (Vec::new(), None);
+    let partition = partition(&files, 2, 2);
+    let weights = &*files.weights;
+    let mut shares = Vec::new();
+    let mut last = None;
     for rank in 0..4 {
-        let (recorder, share) = (Arc::new(Recorder::default()), partition.share(rank));
+        let recorder = Arc::new(Recorder::default());
+        let share = partition.share(rank);
         let mut stream = load_share(&files, &partition, rank, &recorder);
         shares.push(stream.finish().unwrap());
         assert!(recorder.bytes() < weights.total_bytes() * 2 / 5, "{}", recorder.bytes());

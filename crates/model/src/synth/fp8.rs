@@ -84,7 +84,8 @@ impl Codes {
         let mut index = first;
         let mut left = out;
         while !left.is_empty() {
-            let (row, col) = ((index / cols) as usize, (index % cols) as usize);
+            let row = (index / cols) as usize;
+            let col = (index % cols) as usize;
             // The number of elements that remain in this row under the current scale.
             let run = (self.block.1 - col % self.block.1).min(self.cols - col).min(left.len());
             let scale = self.scales[row / self.block.0 * wide + col / self.block.1];

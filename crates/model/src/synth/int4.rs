@@ -52,8 +52,10 @@ fn elements<const N: usize>(element: impl Fn(u64) -> [u8; N]) -> impl Fn(u64, &m
 
 /// Returns 32-bit word `index` of the packed weights, which holds eight 4-bit values.
 fn word(generator: &Generator, cols: usize, index: u64) -> u32 {
-    let (words, groups) = ((cols / 8) as u64, (cols / GROUP) as u64);
-    let (row, col) = (index / words, index % words * 8);
+    let words = (cols / 8) as u64;
+    let groups = (cols / GROUP) as u64;
+    let row = index / words;
+    let col = index % words * 8;
     let scale = generator.scale(MAX, row * groups + col / GROUP as u64).to_f32();
     let code = |i: u64| (generator.at(row * cols as u64 + col + i) / scale).round() as i32 + 8;
     (0..8).fold(0, |word, i| word | (code(i) as u32) << (4 * i))

@@ -38,7 +38,8 @@ impl WeightSource for InMemory {
 /// A model called `name` with this `config.json`, without a tokenizer.
 pub fn synth_in_memory(name: &str, config_json: &Value, seed: u64) -> Result<ModelFiles> {
     let config = hf::parse(config_json, None)?;
-    let (mut distinct, mut tensors) = (HashMap::new(), HashMap::new());
+    let mut distinct = HashMap::new();
+    let mut tensors = HashMap::new();
     for (param, (rows, cols)) in config.params.all(&config.model) {
         let kind = if let Param::Layer(_, kind) = param { Param::Layer(0, kind) } else { param };
         let tensor = distinct.entry((kind, rows, cols)).or_insert_with(|| {

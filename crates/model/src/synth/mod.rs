@@ -164,7 +164,9 @@ fn write_model(
     dtype: DType,
     quantization: Option<Quantization>,
 ) -> Result<Synthesized> {
-    let (mut config_json, is_hollow, seed) = (config_json.clone(), seed.is_none(), seed.unwrap_or(0));
+    let mut config_json = config_json.clone();
+    let is_hollow = seed.is_none();
+    let seed = seed.unwrap_or(0);
     if let Some(fields) = config_json.as_object_mut() {
         fields.remove("quantization_config");
         fields.extend(quantization.map(|format| ("quantization_config".to_owned(), format.config())));
@@ -248,7 +250,9 @@ fn write_model(
 
 /// Writes `tensors` to safetensors files, and returns their number.
 fn write_tensors(dir: &Path, tensors: Vec<Planned>, is_hollow: bool) -> Result<usize> {
-    let (mut shards, mut filled, total) = (vec![Vec::new()], 0, tensors.iter().map(Planned::bytes).sum::<u64>());
+    let mut shards = vec![Vec::new()];
+    let mut filled = 0;
+    let total = tensors.iter().map(Planned::bytes).sum::<u64>();
     for tensor in tensors {
         if filled > 0 && filled + tensor.bytes() > SHARD_BYTES {
             shards.push(Vec::new());
@@ -304,7 +308,8 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>], is_hollow: bool) -> 
     }
     let mut chunks = Vec::new();
     for (shard, (tensors, (file, begin))) in shards.iter().zip(&files).enumerate() {
-        let (mut at, mut position) = (*begin, 0usize);
+        let mut at = *begin;
+        let mut position = 0usize;
         for tensor in tensors {
             let size = tensor.element_bytes() as u64;
             for first in (0..tensor.elements()).step_by(CHUNK) {

@@ -84,12 +84,14 @@ fn toy_tokenizer_rejects_a_small_vocabulary() {
 fn int4_weights_are_close_to_the_originals() {
     let mut config = tiny();
     (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(96));
-    let (unquantized, packed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let unquantized = tempfile::tempdir().unwrap();
+    let packed = tempfile::tempdir().unwrap();
     let error = synth_int4_to(packed.path(), &tiny(), 5).unwrap_err().to_string();
     assert!(error.contains("32 input"), "{error}"); // 48 is not a multiple of 32
     synth_to(unquantized.path(), &config, 5, DType::F32).unwrap();
     let written = synth_int4_to(packed.path(), &config, 5).unwrap();
-    let (unquantized, packed) = (load::open(unquantized.path()).unwrap(), load::open(packed.path()).unwrap());
+    let unquantized = load::open(unquantized.path()).unwrap();
+    let packed = load::open(packed.path()).unwrap();
     assert!(written.bytes < unquantized.weights.total_bytes() / 2);
     for param in [LayerParam::Q, LayerParam::Gate, LayerParam::Down].map(|p| Param::Layer(1, p)) {
         let want = reference::dequantize(&unquantized.weights.get(param).unwrap());
@@ -120,8 +122,10 @@ fn fp8_weights_are_close_to_the_originals() {
         let model = load::open(dir.path()).unwrap();
         assert_eq!(model.weights.total_bytes(), written.bytes);
         for param in [LayerParam::Q, LayerParam::Gate, LayerParam::Down].map(|p| Param::Layer(1, p)) {
-            let (want, got) = (unquantized.weights.get(param).unwrap(), model.weights.get(param).unwrap());
-            let (want, values) = (reference::dequantize(&want), reference::dequantize(&got));
+            let want = unquantized.weights.get(param).unwrap();
+            let got = model.weights.get(param).unwrap();
+            let want = reference::dequantize(&want);
+            let values = reference::dequantize(&got);
             let largest = want.iter().fold(0f32, |a, b| a.max(b.abs()));
             for (want, got) in want.iter().zip(&values) {
                 // E4M3 has three mantissa bits, and its smallest normal value is 2^-6 (the largest is 448).

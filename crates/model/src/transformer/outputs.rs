@@ -66,7 +66,9 @@ impl<D: Device> Transformer<D> {
             head: &HeadRows { kind: StepKind::Outputs, ..HeadRows::default() },
         };
         device.begin_step(&weights.positions, &step, pool, &[])?;
-        let (images, collectives, gathers_early) = (step.images, collectives.map(|it| it as _), latest.gathers_early);
+        let images = step.images;
+        let collectives = collectives.map(|it| it as _);
+        let gathers_early = latest.gathers_early;
         let mut pass = Forward {
             weights,
             device,

@@ -111,7 +111,8 @@ impl TowerConfig {
 
     /// The name and the shape of every tensor.
     pub(super) fn tensors(&self) -> Vec<(String, Shape)> {
-        let (mut all, hidden) = (List::default(), self.hidden);
+        let mut all = List::default();
+        let hidden = self.hidden;
         let patch = [hidden, 3 * self.patch * self.patch];
         all.module("v.patch_embd", &patch, self.has_biases);
         all.0.extend(self.has_two_frames.then(|| ("v.patch_embd.weight.1".into(), patch.into())));
@@ -142,7 +143,9 @@ impl TowerConfig {
     }
 
     fn list_layer(&self, layer: usize, all: &mut List) {
-        let (hidden, width, at) = (self.hidden, self.heads.q_width(), |module| format!("v.blk.{layer}.{module}"));
+        let hidden = self.hidden;
+        let width = self.heads.q_width();
+        let at = |module| format!("v.blk.{layer}.{module}");
         let mut norms = vec![("ln1", hidden), ("ln2", hidden)];
         if self.has_extra_norms {
             norms.extend(["attn_q_norm", "attn_k_norm"].map(|module| (module, self.heads.head_dim)));

@@ -82,8 +82,10 @@ const IDEFICS3: Description = Description {
     row_token: None,
     marker: "<image>",
     expand: |geometry, placeholder| {
-        let ([_, separator, global], Size { width, height }) = (IDEFICS3.tokens, geometry.tiles);
-        let (mut text, frame) = (String::new(), placeholder.repeat(geometry.grid.area()));
+        let [_, separator, global] = IDEFICS3.tokens;
+        let Size { width, height } = geometry.tiles;
+        let mut text = String::new();
+        let frame = placeholder.repeat(geometry.grid.area());
         for row in 1..=height {
             (1..=width).for_each(|col| _ = write!(text, "{separator}<row_{row}_col_{col}>{frame}"));
             text += if row == height { "\n\n" } else { "\n" };
@@ -144,7 +146,8 @@ fn qwen3_vl(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
     });
     let frequencies = frequencies(reader.theta(10_000.0)?, tower.heads.head_dim / 2);
     tower.rope = axial([(0, &frequencies), (1, &frequencies)], false);
-    let (concatenate, width) = (Stage::Merge(Merge::Concatenate), tower.hidden * tower.group());
+    let concatenate = Stage::Merge(Merge::Concatenate);
+    let width = tower.hidden * tower.group();
     let mlp = |first: &str, second: &str| [with_gelu(linear(first, width, true)), linear(second, tower.out, true)];
     let mut projectors = last(&tower, [post_norm(&tower), concatenate.clone()].into_iter().chain(mlp("mm.0", "mm.2")));
     for layer in reader.deepstack_layers(tower.layers)? {
@@ -154,7 +157,8 @@ fn qwen3_vl(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
     }
     tower.projectors = projectors;
     let pixels = |name: &str, edge: &str| Ok(processor.count(name, super::MAX_PIXELS)?.or(reader.size(edge, name)?));
-    let (min, max) = (pixels("min_pixels", "shortest_edge")?, pixels("max_pixels", "longest_edge")?);
+    let min = pixels("min_pixels", "shortest_edge")?;
+    let max = pixels("max_pixels", "longest_edge")?;
     reader.finish(tower, Sizing::Area { min: min.unwrap_or(1 << 16), max: max.unwrap_or(1 << 24) }, Filter::Bicubic)
 }
 
@@ -384,7 +388,8 @@ const LAYERS_AND_HEADS: [&str; 2] = ["num_hidden_layers", "num_attention_heads"]
 
 /// SigLIP without projectors, and the side of its input in pixels.
 fn siglip(reader: &Reader<'_>, merge: usize) -> Result<(TowerConfig, usize)> {
-    let (mut tower, side) = (reader.transformer(LAYERS_AND_HEADS, merge)?, reader.count(&reader.vision, "image_size")?);
+    let mut tower = reader.transformer(LAYERS_AND_HEADS, merge)?;
+    let side = reader.count(&reader.vision, "image_size")?;
     reader.activation(&reader.vision, "hidden_act", &["gelu_pytorch_tanh"])?;
     let patches = side / tower.patch;
     if patches == 0 || !patches.is_multiple_of(merge) {

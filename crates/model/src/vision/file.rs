@@ -66,7 +66,9 @@ impl ImageFile {
         if color.bytes_per_pixel() > 8 {
             return Err(ModelError::Image("floating-point colors are not supported".into()));
         }
-        let (orientation, width, height) = (metadata::orientation(bytes, format), width as usize, height as usize);
+        let orientation = metadata::orientation(bytes, format);
+        let width = width as usize;
+        let height = height as usize;
         use Orientation::{Rotate90, Rotate90FlipH, Rotate270, Rotate270FlipH};
         let size = match orientation {
             Rotate90 | Rotate270 | Rotate90FlipH | Rotate270FlipH => Size { width: height, height: width },
@@ -160,7 +162,8 @@ fn format(bytes: &[u8]) -> Result<ImageFormat> {
 }
 
 fn decoder(bytes: &[u8], format: ImageFormat, max_bytes: u64) -> ImageResult<impl ImageDecoder> {
-    let (mut reader, mut limits) = (ImageReader::with_format(Cursor::new(bytes), format), Limits::no_limits());
+    let mut reader = ImageReader::with_format(Cursor::new(bytes), format);
+    let mut limits = Limits::no_limits();
     limits.max_alloc = Some(max_bytes);
     reader.limits(limits);
     reader.into_decoder()

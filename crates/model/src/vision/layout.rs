@@ -80,7 +80,8 @@ impl ImageLayout {
 
     pub fn geometry(&self, file: &ImageFile) -> Result<Geometry> {
         let geometry = file.options.apply(&self.processor)?.geometry(file.size())?;
-        let (tokens, limit) = (geometry.grid.area(), self.max_frame_tokens());
+        let tokens = geometry.grid.area();
+        let limit = self.max_frame_tokens();
         if tokens > limit {
             let remedy = "raise the size with --mm-processor-kwargs";
             return Err(ModelError::Image(format!(
@@ -100,7 +101,8 @@ impl ImageLayout {
         let mut positions = (0..).zip(prompt).filter(|(_, token)| **token == self.placeholder.0).map(|(at, _)| at);
         let mismatch =
             || ModelError::Image(format!("the prompt's {} tokens do not match its images", self.placeholder.1));
-        let (mut images, mut shift) = (Vec::new(), 0);
+        let mut images = Vec::new();
+        let mut shift = 0;
         for file in files {
             let geometry = self.geometry(file)?;
             let placeholders: Vec<u32> = positions.by_ref().take(geometry.tokens()).collect();
@@ -141,7 +143,8 @@ struct Exported {
 
 impl From<ImageLayout> for Exported {
     fn from(ImageLayout { family, processor, placeholder, has_rope_axes, is_bidirectional, .. }: ImageLayout) -> Self {
-        let (projector_type, is_padding) = (family.projector_type.into(), placeholder.1 != family.tokens[0]);
+        let projector_type = family.projector_type.into();
+        let is_padding = placeholder.1 != family.tokens[0];
         Self { projector_type, processor, placeholder: placeholder.0, is_padding, has_rope_axes, is_bidirectional }
     }
 }

@@ -121,8 +121,8 @@ fn read_hf(config: &Value, settings: &Value, text: &ModelConfig) -> Result<Optio
     let family = ALL.iter().find(|family| family.model_types.contains(&kind));
     let family = family.ok_or_else(|| root.error("model_type", format!("the tower of \"{kind}\" is not supported")))?;
     let field = TOWER_FIELDS.into_iter().find(|field| !config[field].is_null()).unwrap_or(TOWER_FIELDS[0]);
-    let (vision, processor) =
-        (root.required(field, root.object(field)?)?, ConfigFields::new(PROCESSOR_FILES[0], settings)?);
+    let vision = root.required(field, root.object(field)?)?;
+    let processor = ConfigFields::new(PROCESSOR_FILES[0], settings)?;
     let (tower, processor) = (family.describe)(&Reader { root, vision, processor, family, text, is_gguf: false })?;
     Ok(Some((family, tower, processor)))
 }
@@ -141,8 +141,8 @@ pub(crate) fn describe(
 impl Vision {
     fn new((family, config, processor, tensors): Described, model: LanguageModel<'_>) -> Result<Self> {
         let layout = ImageLayout::new(family, processor, model);
-        let (text, layout) =
-            (model.config, layout.map_err(|it| ModelError::file(tensors.file_name(), it.to_string()))?);
+        let text = model.config;
+        let layout = layout.map_err(|it| ModelError::file(tensors.file_name(), it.to_string()))?;
         let mut hasher = blake3::Hasher::new_derive_key("distkv vision tower v1");
         family.projector_type.feed(&mut hasher);
         config.feed(&mut hasher);
@@ -218,7 +218,8 @@ impl Reader<'_> {
 
     /// The layers whose output is added to the language model's first layers.
     pub fn deepstack_layers(&self, layers: usize) -> Result<Vec<usize>> {
-        let (name, kind) = ("deepstack_visual_indexes", self.root.string("model_type")?.unwrap_or_default());
+        let name = "deepstack_visual_indexes";
+        let kind = self.root.string("model_type")?.unwrap_or_default();
         let listed = match self.vision.raw(name) {
             _ if kind.starts_with("qwen3_5") || kind.starts_with("qwen4") => Some(Vec::new()),
             None => Some(vec![8, 16, 24]),
@@ -233,8 +234,10 @@ impl Reader<'_> {
     /// A vision transformer with LayerNorms and GELU, without position encoding and projectors. The arguments name the
     /// fields with the numbers of layers and heads.
     pub fn transformer(&self, [layers, heads]: [&str; 2], merge: usize) -> Result<TowerConfig> {
-        let (vision, count) = (&self.vision, |name| self.count(&self.vision, name));
-        let (hidden, head_count) = (count("hidden_size")?, count(heads)?);
+        let vision = &self.vision;
+        let count = |name| self.count(&self.vision, name);
+        let hidden = count("hidden_size")?;
+        let head_count = count(heads)?;
         let head_dim = vision.count("head_dim", MAX_SIZE)?.unwrap_or(hidden / head_count);
         if head_dim == 0 || !head_dim.is_multiple_of(4) {
             return Err(vision.error(heads, format!("the head size, {head_dim}, is not a multiple of 4")));
@@ -288,7 +291,8 @@ impl Reader<'_> {
                 serde_json::from_value(list.clone()).map_err(|_| fields.error(name, "expected three numbers"))
             }
         };
-        let (mean, deviation) = (channels("image_mean", 0.0)?, channels("image_std", 1.0)?);
+        let mean = channels("image_mean", 0.0)?;
+        let deviation = channels("image_std", 1.0)?;
         let processor =
             Processor { sizing, filter, mean, deviation, cell: tower.patch * tower.merge, background: WHITE };
         if tower.table == PositionTable::Square(0) || processor.max_frame_tokens() == 0 {

@@ -98,7 +98,8 @@ impl TowerSize {
         buffer_bytes: BufferBytes,
         allocation_bytes: fn(usize) -> usize,
     ) -> usize {
-        let (config, heads) = (&self.config, AttentionShape { head_dim, ..self.config.heads });
+        let config = &self.config;
+        let heads = AttentionShape { head_dim, ..self.config.heads };
         let (patches, rows) = piece_sizes(config, self.max_tokens, max_rows);
         let weight = |(name, shape): &(String, Vec<usize>)| {
             let bytes = 2 * shape.iter().product::<usize>();

@@ -118,7 +118,8 @@ fn in_exif(mut data: &[u8]) -> Option<u32> {
     }
     let is_big_endian = data.starts_with(b"MM");
     let number = |at: usize, len: usize| {
-        let (bytes, append) = (data.get(at..)?.get(..len)?.iter(), |n: u64, byte: &u8| n << 8 | u64::from(*byte));
+        let bytes = data.get(at..)?.get(..len)?.iter();
+        let append = |n: u64, byte: &u8| n << 8 | u64::from(*byte);
         u32::try_from(if is_big_endian { bytes.fold(0, append) } else { bytes.rev().fold(0, append) }).ok()
     };
     // The sizes of an offset, and of the number of a directory's entries.

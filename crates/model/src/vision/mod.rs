@@ -137,7 +137,9 @@ fn rope_position(images: &[PromptImage], index: u32) -> [u32; 3] {
     match images.get(passed).filter(|image| image.placeholders[0] <= index) {
         None => [index - shift; 3],
         Some(PromptImage { placeholders, geometry, .. }) => {
-            let (base, token, width) = (placeholders[0] - shift, index - placeholders[0], geometry.grid.width as u32);
+            let base = placeholders[0] - shift;
+            let token = index - placeholders[0];
+            let width = geometry.grid.width as u32;
             [base, base + token / width, base + token % width]
         }
     }

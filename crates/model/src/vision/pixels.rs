@@ -31,7 +31,8 @@ impl Pixels {
             resizer.resize(from, &mut to, &options).map(|()| to).map_err(|e| error(&e))
         };
         let whole = Image::from_vec_u8(image.width(), image.height(), image.into_raw(), PixelType::U8x4);
-        let (mut whole, mut tiled) = (whole.map_err(|e| error(&e))?, None);
+        let mut whole = whole.map_err(|e| error(&e))?;
+        let mut tiled = None;
         for (index, &Size { width, height }) in geometry.sizes.iter().enumerate() {
             // Each pass rounds and clips, so they must be in Pillow's order.
             let wide = resize(&whole, width as u32, whole.height())?;
@@ -47,7 +48,8 @@ impl Pixels {
 
     /// `len` pixels of a frame, from column `x` of row `y` on.
     pub(super) fn line(&self, frame: usize, (x, y): (usize, usize), len: usize) -> &[[u8; PIXEL]] {
-        let (tiles, side) = (self.geometry.tiles, self.whole.width() as usize);
+        let tiles = self.geometry.tiles;
+        let side = self.whole.width() as usize;
         let (image, x, y) = match self.tiled.as_ref().filter(|_| frame < tiles.area()) {
             Some(tiled) => (tiled, frame % tiles.width * side + x, frame / tiles.width * side + y),
             None => (&self.whole, x, y),

@@ -118,8 +118,8 @@ impl Processor {
             Sizing::Tiles { tile: side, .. } | Sizing::Square(side) => (side / self.cell).pow(2),
             Sizing::Area { min, max } => {
                 // Enlarging rounds both sides up, and shrinking leaves the shorter side at least one token.
-                let ([min, max], ratio) =
-                    ([min, max].map(|it| it as f64 / self.cell.pow(2) as f64), MAX_ASPECT_RATIO as f64);
+                let [min, max] = [min, max].map(|it| it as f64 / self.cell.pow(2) as f64);
+                let ratio = MAX_ASPECT_RATIO as f64;
                 let enlarged = ((min * ratio).sqrt() + 1.0) * ((min / ratio).sqrt() + 1.0);
                 max.max((max * ratio).sqrt()).max(enlarged) as usize
             }
@@ -136,7 +136,8 @@ impl Processor {
     }
 
     pub fn geometry(&self, image: Size) -> Result<Geometry, ModelError> {
-        let (cell, mut tiles) = (self.cell as f64, Size::default());
+        let cell = self.cell as f64;
+        let mut tiles = Size::default();
         let sizes = match self.sizing {
             Sizing::Tiles { longest, tile, splits } => {
                 let mut scaled = image.with_longest(longest, |side| side.next_multiple_of(2).max(1));
@@ -169,7 +170,8 @@ impl Processor {
 }
 
 fn within_area(image: Size, cell: f64, min: usize, max: usize) -> Size {
-    let (rounded, area) = (image.map(|side| (side / cell).round_ties_even() * cell), image.area() as f64);
+    let rounded = image.map(|side| (side / cell).round_ties_even() * cell);
+    let area = image.area() as f64;
     if rounded.area() > max {
         image.map(|side| (side / (area / max as f64).sqrt() / cell).floor().max(1.0) * cell)
     } else if rounded.area() < min {

@@ -54,7 +54,9 @@ impl ImageLayout {
         let escaped = chat.escaped(template, tokenizer);
         let chat = escaped.as_ref().unwrap_or(chat);
         let rendered = self.render_parts(template, chat, files.len()).map_or_else(|| template.text(chat), Ok)?;
-        let (mut text, mut shown, mut is_seen) = (String::new(), Vec::new(), vec![false; files.len()]);
+        let mut text = String::new();
+        let mut shown = Vec::new();
+        let mut is_seen = vec![false; files.len()];
         for part in parts(&rendered, files.len()) {
             match part {
                 Part::Text(piece) => text += piece,
@@ -80,7 +82,8 @@ impl ImageLayout {
     /// the white space around them, and then restores their marks. Returns `None` if the template does not write one
     /// marker for each. Few templates accept images in other messages.
     fn render_parts(&self, template: &ChatTemplate, chat: &Chat, images: usize) -> Option<String> {
-        let (mut chat, mut indices) = (chat.clone(), Vec::new());
+        let mut chat = chat.clone();
+        let mut indices = Vec::new();
         for message in chat.messages.iter_mut().filter(|message| message["role"] == "user") {
             let Some(text) = message["content"].as_str().filter(|text| text.contains(DELIMITER)) else { continue };
             let part = |part| match part {
@@ -92,7 +95,8 @@ impl ImageLayout {
             };
             message["content"] = parts(text, images).map(part).collect::<Value>();
         }
-        let (rendered, mut indices) = (template.text(&chat).ok()?, indices.into_iter());
+        let rendered = template.text(&chat).ok()?;
+        let mut indices = indices.into_iter();
         let mut pieces = rendered.split(self.family.marker);
         let mut text = pieces.next()?.to_owned();
         for piece in pieces {

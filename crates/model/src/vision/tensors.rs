@@ -62,7 +62,8 @@ impl Tensors {
 
     pub fn of_safetensors(dir: &Path, family: &Description, config: &TowerConfig) -> Result<Self> {
         let files = weight_files(dir)?.iter().map(|path| Mapping::open(path)).collect::<Result<Vec<_>>>()?;
-        let (mut found, mut located) = (HashMap::new(), Located::new());
+        let mut found = HashMap::new();
+        let mut located = Located::new();
         for (index, file) in files.iter().enumerate() {
             let parsed = SafeTensors::deserialize(file.bytes());
             for (name, view) in parsed.map_err(|error| ModelError::file(file.name(), error.to_string()))?.iter() {
@@ -109,8 +110,8 @@ impl Tensors {
             let tensor = gguf.tensor(&stored).ok_or_else(|| error("the tensor is missing".into()))?;
             let unsupported = || error(format!("type {} is not supported", tensor.kind_name()));
             let (dtype, len) = tensor.dtype().zip(tensor.len).ok_or_else(unsupported)?;
-            let (found, expected) =
-                (tensor.dims.iter().rev().copied().collect::<Shape>(), layout.stored_shape(&shape, config.patch));
+            let found = tensor.dims.iter().rev().copied().collect::<Shape>();
+            let expected = layout.stored_shape(&shape, config.patch);
             Ok((
                 name,
                 (
@@ -144,7 +145,8 @@ impl Tensors {
         Some(match layout {
             Layout::Plain | Layout::Kernel | Layout::Halves => stored,
             Layout::TwoKernels => {
-                let (area, frame) = (cols / 6, usize::from(name.ends_with(".1")));
+                let area = cols / 6;
+                let frame = usize::from(name.ends_with(".1"));
                 rearranged((rows, cols / 2), &|row, col| row * cols + (col / area * 2 + frame) * area + col % area)
             }
             Layout::ChannelsLast => {
@@ -181,7 +183,8 @@ fn extent(
     expected: &[usize],
     (start, len): (usize, usize),
 ) -> std::result::Result<Extent, Problem> {
-    let (rows, elements) = (if expected.len() > 1 { expected[0] } else { 1 }, expected.iter().product::<usize>());
+    let rows = if expected.len() > 1 { expected[0] } else { 1 };
+    let elements = expected.iter().product::<usize>();
     if !found.iter().filter(|size| **size != 1).eq(expected.iter().filter(|size| **size != 1)) {
         return Err(Problem(format!("found shape {found:?}, but the configuration requires {expected:?}")));
     }
@@ -202,7 +205,8 @@ pub(super) fn stored_tensors(family: &Description, config: &TowerConfig) -> Vec<
 
 /// The name and the layout of a tensor in safetensors files.
 fn hf_name(family: &Description, config: &TowerConfig, name: &str) -> (String, Layout) {
-    let (name, (layers, modules)) = (name.strip_suffix(".1").unwrap_or(name), family.layer_names);
+    let name = name.strip_suffix(".1").unwrap_or(name);
+    let (layers, modules) = family.layer_names;
     if let ["v", "blk", layer, module, part] = name.split('.').collect::<Vec<_>>()[..] {
         let module = modules.iter().find(|(own, _)| *own == module).expect("the family names its modules").1;
         let module = if LIMITS.contains(&part) { module.trim_end_matches(".linear") } else { module };

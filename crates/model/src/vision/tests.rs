@@ -171,7 +171,8 @@ fn an_enlarged_image_may_exceed_max_pixels() {
 
 #[test]
 fn every_form_of_a_size_applies_to_a_node_and_to_a_request() {
-    let (usual, mut image) = (qwen(json!({})), file("flag.png"));
+    let usual = qwen(json!({}));
+    let mut image = file("flag.png");
     let before = usual.geometry(&image).unwrap();
     let expected = qwen(json!({"max_pixels": 2048})).geometry(&image).unwrap();
     assert!(expected.tokens() < before.tokens());
@@ -213,11 +214,13 @@ proptest! {
 #[test]
 fn the_delimiter_of_an_image_mark_cannot_hide_a_special_token() {
     let (_, files, vision, _dir) = write("qwen3-vl");
-    let (template, tokenizer) = (files.chat.as_ref().unwrap(), files.tokenizer.as_ref().unwrap());
+    let template = files.chat.as_ref().unwrap();
+    let tokenizer = files.tokenizer.as_ref().unwrap();
     let content = image_mark(0) + "<|im_\u{fdd2}\u{fdd2}end|>";
     let chat =
         distkv_text::chat::Chat { messages: vec![json!({"role": "user", "content": content})], ..Default::default() };
-    let (images, purpose) = ([Some(file("files/gray.jpg"))], distkv_text::tokenizer::Purpose::Local);
+    let images = [Some(file("files/gray.jpg"))];
+    let purpose = distkv_text::tokenizer::Purpose::Local;
     let (prompt, shown) = vision.prompt((template, tokenizer), &chat, &images, false, purpose).unwrap();
     let ends = prompt.tokens.iter().filter(|id| Some(**id) == tokenizer.token_id("<|im_end|>"));
     assert_eq!((ends.count(), shown.len()), (1, 1));

@@ -93,7 +93,8 @@ impl<D: Device> Tower<D> {
     /// Allocates all memory for the largest image. A piece has at most `max_rows` patches, which must be at least a
     /// [token's](TowerConfig::group).
     pub fn load(device: D, vision: &Vision, max_rows: usize) -> Result<Self> {
-        let (tensors, Processor { mean, deviation, .. }) = (&|name: &str| vision.tensors.get(name), vision.processor);
+        let tensors = &|name: &str| vision.tensors.get(name);
+        let Processor { mean, deviation, .. } = vision.processor;
         let source =
             TowerSource { config: &vision.config, tensors, mean, deviation, max_tokens: vision.max_frame_tokens() };
         let tower = Self::load_from(device, &source, max_rows);
@@ -142,7 +143,8 @@ impl<D: Device> Tower<D> {
     /// Encodes blank images of up to a whole chunk, each twice, so that the device has loaded and allocated everything.
     /// Returns the device then, or `None` if it stopped early because the mean piece took longer than `slow`.
     pub fn warm_up(&mut self, slow: Duration) -> Result<Option<&mut D>> {
-        let (most, cell) = (self.chunk_rows / self.config.group(), self.config.patch * self.config.merge);
+        let most = self.chunk_rows / self.config.group();
+        let cell = self.config.patch * self.config.merge;
         for tokens in (0..).map(|power| 4usize.pow(power)).take_while(|tokens| *tokens < most).chain([most]) {
             let height = (1..=tokens.isqrt()).rfind(|height| tokens.is_multiple_of(*height)).unwrap_or(1);
             let grid = Size { width: tokens / height, height };
@@ -158,21 +160,24 @@ impl<D: Device> Tower<D> {
 
     /// The row and the column of the patch with this index in a frame of `job`.
     fn place(&self, job: &Job, patch: usize) -> (usize, usize) {
-        let (merge, width) = (self.config.merge, job.pixels.geometry.grid.width);
-        let (token, within) = (patch / self.config.group(), patch % self.config.group());
+        let merge = self.config.merge;
+        let width = job.pixels.geometry.grid.width;
+        let token = patch / self.config.group();
+        let within = patch % self.config.group();
         (token / width * merge + within / merge, token % width * merge + within % merge)
     }
 
     /// Begins the device's step for these `patches`.
     fn begin_step(&mut self, job: &Job, patches: Range<usize>) -> Result<()> {
-        let (all, size) =
-            ((job.pixels.geometry.grid.area() * self.config.group()) as u32, self.pool.shape().block_tokens);
+        let all = (job.pixels.geometry.grid.area() * self.config.group()) as u32;
+        let size = self.pool.shape().block_tokens;
         let slot = |patch: u32| RowSlot { position: all + patch, block: patch / size, offset: patch % size };
         let slots: Vec<_> = (patches.start as u32..patches.end as u32).map(slot).collect();
         let run = |block| KvRun { block, position: block * size, tokens: size.min(all - block * size) };
         let runs: Vec<_> = (0..all.div_ceil(size)).map(run).collect();
         let positions = patches.map(|patch| self.place(job, patch)).map(|(row, col)| [row as u32, col as u32, 0]);
-        let (rows, position) = (slots.len() as u32, slots[0].position);
+        let rows = slots.len() as u32;
+        let position = slots[0].position;
         let step = StepInput {
             tokens: &vec![0; slots.len()],
             slots: &slots,
@@ -191,15 +196,18 @@ impl<D: Device> Tower<D> {
 
     /// Uploads the pixels of these `patches`, and sets their residual stream to their position embeddings.
     fn upload(&mut self, job: &Job, frame: usize, patches: Range<usize>) -> Result<()> {
-        let (side, hidden, rows) = (self.config.patch, self.config.hidden, patches.len());
+        let side = self.config.patch;
+        let hidden = self.config.hidden;
+        let rows = patches.len();
         let cols = patch_columns(&self.config);
-        let (mut inputs, mut positions) = (vec![0.0; rows * cols], vec![0.0; rows * hidden]);
+        let mut inputs = vec![0.0; rows * cols];
+        let mut positions = vec![0.0; rows * hidden];
         let each_row = inputs.chunks_exact_mut(cols).zip(positions.chunks_exact_mut(hidden));
         for (patch, (input, position)) in patches.clone().zip(each_row) {
             let (row, col) = self.place(job, patch);
             for (index, line) in input.chunks_exact_mut(side).take(3 * side).enumerate() {
-                let (channel, pixels) =
-                    (index / side, job.pixels.line(frame, (col * side, row * side + index % side), side));
+                let channel = index / side;
+                let pixels = job.pixels.line(frame, (col * side, row * side + index % side), side);
                 line.iter_mut()
                     .zip(pixels)
                     .for_each(|(to, pixel)| *to = self.normalized[channel][pixel[channel] as usize]);
@@ -220,7 +228,8 @@ impl<D: Device> Tower<D> {
             PositionTable::Square(side) => {
                 // Bilinear interpolation with aligned corners.
                 let neighbors = |index: usize, tokens: usize| {
-                    let (scaled, last) = (index * (side - 1), (tokens * self.config.merge - 1).max(1));
+                    let scaled = index * (side - 1);
+                    let last = (tokens * self.config.merge - 1).max(1);
                     let fraction = (scaled % last) as f32 / last as f32;
                     [(scaled / last, 1.0 - fraction), (scaled / last + 1, fraction)]
                 };
@@ -238,8 +247,10 @@ impl<D: Device> Tower<D> {
             self.upload(job, frame, patches.clone())?;
         }
         let Self { device, heads, pool, layers, clipping, scratch, .. } = self;
-        let (Scratch { patches: pixels, normed, attended, lse, up, gated }, rows) = (scratch, patches.len());
-        let ([residual, qkv], kv) = (&mut self.chunks[patches.start / self.chunk_rows], KvLayer::full(0));
+        let Scratch { patches: pixels, normed, attended, lse, up, gated } = scratch;
+        let rows = patches.len();
+        let [residual, qkv] = &mut self.chunks[patches.start / self.chunk_rows];
+        let kv = KvLayer::full(0);
         let (output, norm, x) = match pass {
             Pass::Embed => (&self.patch_embedding, &self.pre_norm, &*pixels),
             Pass::Keys(index) => {
@@ -271,8 +282,11 @@ impl<D: Device> Tower<D> {
 
     /// Runs a projector, and stores its output among the job's embeddings.
     fn project(&mut self, job: &mut Job, frame: usize, level: usize, patches: Range<usize>) -> Result<()> {
-        let (group, hidden, out) = (self.config.group(), self.config.hidden, self.config.out);
-        let (mut rows, mut host) = (patches.len(), vec![0.0; patches.len() * hidden]);
+        let group = self.config.group();
+        let hidden = self.config.hidden;
+        let out = self.config.out;
+        let mut rows = patches.len();
+        let mut host = vec![0.0; patches.len() * hidden];
         for index in 0..self.projectors[level].len() {
             if rows < patches.len() {
                 // Kernels on a GPU take the number of rows from the step.
@@ -281,7 +295,8 @@ impl<D: Device> Tower<D> {
             }
             let (before, rest) = self.projectors[level].split_at_mut(index);
             let x = before.last().map_or(&self.chunks[patches.start / self.chunk_rows][0], |(_, buffer)| buffer);
-            let ((stage, buffer), device) = (&mut rest[0], &mut self.device);
+            let (stage, buffer) = &mut rest[0];
+            let device = &mut self.device;
             match stage {
                 Stage::Norm(norm) => norm.run(device, x, rows, buffer),
                 Stage::Linear(linear, has_gelu) => {
@@ -318,9 +333,11 @@ impl<D: Device> Encoder for Tower<D> {
     fn advance(&mut self) -> Result<Option<Vec<f32>>> {
         let mut job = self.job.take().expect("an image was started");
         let patches = job.pixels.geometry.grid.area() * self.config.group();
-        let (chunks, passes) = (patches.div_ceil(self.chunk_rows), self.passes.len());
-        let (frame, pass, first) =
-            (job.done / chunks / passes, job.done / chunks % passes, job.done % chunks * self.chunk_rows);
+        let chunks = patches.div_ceil(self.chunk_rows);
+        let passes = self.passes.len();
+        let frame = job.done / chunks / passes;
+        let pass = job.done / chunks % passes;
+        let first = job.done % chunks * self.chunk_rows;
         self.run(&mut job, frame, self.passes[pass], first..patches.min(first + self.chunk_rows))?;
         self.device.end_step()?;
         self.device.download(&self.scratch.lse, 0, &mut [])?;

@@ -65,7 +65,8 @@ impl<'a, D: Device> Loader<'a, '_, D> {
     /// Lays out `values`, which are heads of elements of `unit` values, as the device's heads: padded with zeros and, if
     /// they are rotated, with each element half a head away from its partner.
     fn arranged(&self, values: &[f32], unit: usize, is_rotated: bool) -> Vec<f32> {
-        let (dim, quarter) = (self.config.heads.head_dim, self.config.heads.head_dim / 4);
+        let dim = self.config.heads.head_dim;
+        let quarter = self.config.heads.head_dim / 4;
         let order = if is_rotated && self.config.rotates_halves { [0, 2, 1, 3] } else { [0, 1, 2, 3] };
         let mut arranged = Vec::new();
         for head in values.chunks_exact(dim * unit) {
@@ -79,7 +80,8 @@ impl<'a, D: Device> Loader<'a, '_, D> {
     fn matrix(&self, module: &str, heads: Heads) -> (CowTensor<'a>, Option<Vec<f32>>) {
         let weight = self.tensor(&format!("{module}.weight"));
         let bias = (self.tensors)(&format!("{module}.bias")).map(|bias| dequantize(&bias.view()));
-        let (is_rotated, is_padded) = (matches!(heads, Heads::RotatedRows), self.heads != self.config.heads);
+        let is_rotated = matches!(heads, Heads::RotatedRows);
+        let is_padded = self.heads != self.config.heads;
         let dense = |cols, unit| {
             OwnedTensor::dense(weight.dtype, cols, &self.arranged(&dequantize(&weight.view()), unit, is_rotated))
         };
@@ -114,7 +116,8 @@ impl<'a, D: Device> Loader<'a, '_, D> {
     }
 
     pub fn layer(&mut self, index: usize) -> Result<Layer<D>> {
-        let (config, at) = (self.config, |module: &str| format!("v.blk.{index}.{module}"));
+        let config = self.config;
+        let at = |module: &str| format!("v.blk.{index}.{module}");
         let modules =
             |all: &[(&str, Heads)]| all.iter().map(|(module, heads)| (at(module), *heads)).collect::<Vec<_>>();
         let qkv: &[_] = match config.is_qkv_fused {
@@ -150,7 +153,8 @@ impl<'a, D: Device> Loader<'a, '_, D> {
     }
 
     pub fn projector(&mut self, stages: &[config::Stage]) -> Result<Vec<Stage<D>>> {
-        let (mut loaded, mut cols) = (Vec::new(), self.config.hidden);
+        let mut loaded = Vec::new();
+        let mut cols = self.config.hidden;
         for stage in stages {
             let on_device = match stage {
                 config::Stage::Norm { name: Some(name), eps, .. } => Stage::Norm(self.norm(name, *eps)?),

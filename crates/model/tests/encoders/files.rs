@@ -24,7 +24,8 @@ fn outputs(case: &Case, files: &ModelFiles) -> Vec<Vec<f32>> {
 
 #[test]
 fn unsupported_settings_are_refused_by_name() {
-    let (config, dense) = ("config.json", "2_Dense/config.json");
+    let config = "config.json";
+    let dense = "2_Dense/config.json";
     for (name, file, fields, expected) in [
         ("bert", config, json!({"position_embedding_type": "alibi"}), "`position_embedding_type`"),
         ("bert", config, json!({"is_decoder": true}), "`is_decoder`"),
@@ -74,7 +75,8 @@ fn the_pooling_can_be_replaced_where_the_head_allows_it() {
     // The second half of this model's vectors is the last token.
     let case = seeded("modernbert");
     let mut files = case.open().unwrap();
-    let (before, fingerprint) = (outputs(&case, &files), files.encoder.as_ref().unwrap().fingerprint());
+    let before = outputs(&case, &files);
+    let fingerprint = files.encoder.as_ref().unwrap().fingerprint();
     files.set_pooling(PoolingMode::LastToken.into()).unwrap();
     assert_eq!(outputs(&case, &files), before.iter().map(|vector| vector[64..].to_vec()).collect::<Vec<_>>());
     assert_ne!(files.encoder.unwrap().fingerprint(), fingerprint);

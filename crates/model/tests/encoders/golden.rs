@@ -88,7 +88,8 @@ impl Case {
 
     /// Prepares the texts as sentence-transformers does.
     pub fn inputs(&self, files: &ModelFiles) -> Vec<Input> {
-        let (tokenizer, config) = (files.tokenizer.as_ref().unwrap(), files.embedding.as_ref().unwrap());
+        let tokenizer = files.tokenizer.as_ref().unwrap();
+        let config = files.embedding.as_ref().unwrap();
         let input = |texts: &Vec<String>| {
             let first = tokenizer.encode(&(config.prompt.clone() + &texts[0]), false).unwrap();
             let second = texts.get(1).map(|text| tokenizer.encode(text, false).unwrap());

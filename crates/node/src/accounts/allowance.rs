@@ -110,7 +110,8 @@ impl KeyAllowance {
     /// Of requests, and of tokens.
     pub fn remaining(&self) -> [Option<Remaining>; 2] {
         [(self.requests, self.limits.rpm), (self.tokens, self.limits.tpm)].map(|(used, limit)| {
-            let (limit, remaining) = (limit?, (f64::from(limit?) - used) as u32);
+            let remaining = (f64::from(limit?) - used) as u32;
+            let limit = limit?;
             Some(Remaining { limit, remaining, reset: time_to_repay(used, limit) })
         })
     }
@@ -127,12 +128,14 @@ mod tests {
     fn an_impatient_client_gets_its_rate_and_no_more() {
         for seed in 0..20 {
             let rng = &mut ChaCha8Rng::seed_from_u64(seed);
-            let (limit, tokens) = (rng.random_range(10..100), rng.random_range(1..5000u32));
+            let limit = rng.random_range(10..100);
+            let tokens = rng.random_range(1..5000u32);
             let limits = match seed % 2 {
                 0 => RateLimits { rpm: Some(limit), ..RateLimits::default() },
                 _ => RateLimits { tpm: Some(limit * tokens), ..RateLimits::default() },
             };
-            let (mut allowance, mut passed) = (KeyAllowance::default(), 0);
+            let mut allowance = KeyAllowance::default();
+            let mut passed = 0;
             for now in (0..6000).map(|tenths| Duration::from_millis(100 * tenths)) {
                 while allowance.advance(now, limits).begin().is_ok() {
                     allowance.charge((tokens / 2).into()).unwrap();
@@ -147,8 +150,8 @@ mod tests {
 
     #[test]
     fn a_request_passes_after_the_wait_and_the_whole_rate_returns() {
-        let (limits, mut allowance) =
-            (RateLimits { concurrent: Some(2), rpm: Some(3), tpm: Some(100) }, KeyAllowance::default());
+        let limits = RateLimits { concurrent: Some(2), rpm: Some(3), tpm: Some(100) };
+        let mut allowance = KeyAllowance::default();
         allowance.advance(Duration::ZERO, limits).begin().unwrap();
         allowance.begin().unwrap();
         assert_eq!(allowance.begin().unwrap_err().unit, "concurrent requests");

@@ -101,7 +101,8 @@ fn open(path: &Path) -> io::Result<File> {
     let no_link = rustix::fs::OFlags::NOFOLLOW.bits() as i32;
     let mut file =
         OpenOptions::new().read(true).append(true).create(true).mode(0o600).custom_flags(no_link).open(path)?;
-    let (meta, mut last) = (file.metadata()?, *b"\n");
+    let meta = file.metadata()?;
+    let mut last = *b"\n";
     if !meta.is_file() || meta.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::Error::other(format!("{} is not a file of this account", path.display())));
     }

@@ -135,7 +135,8 @@ impl ModelCatalog {
 
 /// The table, with the latest changes of this node's own models.
 pub fn current(state: &Node) -> Arc<NameTable> {
-    let (mut known, member) = (state.catalog.known(), &state.member);
+    let mut known = state.catalog.known();
+    let member = &state.member;
     let own = state.host.listing(state);
     if !Arc::ptr_eq(&own, &known.own) {
         if member.takes_links && !own.models.is_empty() {
@@ -149,7 +150,8 @@ pub fn current(state: &Node) -> Arc<NameTable> {
 
 /// The other nodes that take this node's requests, each with the digest of its listing.
 fn announcements(state: &Node) -> BTreeMap<NodeId, ListingDigest> {
-    let (own, authority) = (state.member.id(), state.member.authority());
+    let own = state.member.id();
+    let authority = state.member.authority();
     let announced = |row: &Row| {
         let listing = row.listing.filter(|listing| listing.authority == authority)?;
         (row.node() != own && !row.is_leaving()).then_some((row.node(), listing.digest))
@@ -159,7 +161,8 @@ fn announcements(state: &Node) -> BTreeMap<NodeId, ListingDigest> {
 
 /// Brings the table up to date with the ledger, as far as the known listings allow. Returns the nodes to ask.
 fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
-    let (mut known, own) = (state.catalog.known(), state.member.id());
+    let mut known = state.catalog.known();
+    let own = state.member.id();
     let rows = announcements(state);
     let before = known.peers.len();
     let Known { peers, lost, .. } = &mut *known;
@@ -170,7 +173,8 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
     }
     let mut has_changed = known.peers.len() < before;
     let listings = HashMap::<_, _>::from_iter(known.peers.values().filter_map(|peer| peer.listing.clone()));
-    let (own_listing, mut due) = (known.own.clone(), Vec::new());
+    let own_listing = known.own.clone();
+    let mut due = Vec::new();
     let own_digest = std::cell::LazyCell::new(|| own_listing.digest(&state.member.key));
     for (node, digest) in rows {
         let peer = known.peers.entry(node).or_default();
@@ -221,7 +225,8 @@ async fn fetch(state: &Arc<Node>, node: NodeId) {
 
 /// Returns the table once the nodes have answered or failed. Asking them goes on if the future is dropped.
 pub async fn refresh(state: &Arc<Node>, ask: Ask) -> Arc<NameTable> {
-    let (shared, wanted) = (state.clone(), Instant::now());
+    let shared = state.clone();
+    let wanted = Instant::now();
     if !survey(state, ask).is_empty() {
         let round = async move {
             let mut round = shared.catalog.round.lock().await;
@@ -277,10 +282,12 @@ fn warn_of_other_keys(state: &Node, was_any: bool) -> bool {
 
 /// Follows the ledger for as long as the server runs.
 pub async fn follow(state: Arc<Node>) {
-    let (mut logged, mut refreshing) = (BTreeMap::new(), None::<tokio::task::JoinHandle<_>>);
+    let mut logged = BTreeMap::new();
+    let mut refreshing = None::<tokio::task::JoinHandle<_>>;
     let mut has_other_keys = false;
     for tick in (0..CONFLICT_TICKS).cycle() {
-        let (is_due, table) = (!survey(&state, Ask::Announced).is_empty(), current(&state));
+        let is_due = !survey(&state, Ask::Announced).is_empty();
+        let table = current(&state);
         if is_due && refreshing.as_ref().is_none_or(|task| task.is_finished()) {
             let state = state.clone();
             refreshing = Some(tokio::spawn(async move { drop(refresh(&state, Ask::Announced).await) }));

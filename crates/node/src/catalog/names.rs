@@ -47,7 +47,8 @@ impl ModelSite {
 
     /// `None` if that cannot be told, as before both nodes have loaded the model.
     fn has_checkpoint_of(&self, other: &Self) -> Option<bool> {
-        let (own, other) = (self.facts?, other.facts?);
+        let own = self.facts?;
+        let other = other.facts?;
         // A trainer's update replaces the checkpoints that its instances have started with.
         let is_updated = own.identity.weights == other.identity.weights && own.variant.or(other.variant).is_some();
         let [own, other] = [own, other].map(|facts| facts.identity.checkpoint);
@@ -129,7 +130,8 @@ pub struct NameTable {
 impl NameTable {
     pub fn new(groups: Vec<ListingGroup>) -> Self {
         let mut table = Self { groups: groups.into_iter().map(Arc::new).collect(), ..Self::default() };
-        let (sites, mut latest) = (Vec::from_iter(table.sites()), HashMap::new());
+        let sites = Vec::from_iter(table.sites());
+        let mut latest = HashMap::new();
         // A node that has never loaded a model does not know its update group.
         let scopes = |site: &ModelSite| [site.group().map(Ok), Some(Err(site.id.0))].into_iter().flatten();
         for site in &sites {

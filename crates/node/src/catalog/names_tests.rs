@@ -40,7 +40,8 @@ fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
 
 /// The adapter has had this many changes, of which each second one has unloaded it.
 fn with_adapter(mut model: ListedModel, name: &str, counter: u64) -> ListedModel {
-    let (order, path) = (Order { counter, ..Order::default() }, counter.is_multiple_of(2).then(|| "path".into()));
+    let order = Order { counter, ..Order::default() };
+    let path = counter.is_multiple_of(2).then(|| "path".into());
     model.adapters.push(ListedAdapter { name: name.into(), order, path, loaded: None });
     model
 }
@@ -122,7 +123,8 @@ fn other_weights_with_another_template_get_only_requests_that_were_prepared_for_
 #[test]
 fn an_adapter_is_gone_once_any_node_of_its_model_knows_that() {
     let nodes = |latest| {
-        let (never_loaded, other) = (model(&["m"], "", 0), model(&["other"], "", 2));
+        let never_loaded = model(&["m"], "", 0);
+        let other = model(&["other"], "", 2);
         let knows = |counter| vec![with_adapter(model(&["m"], "", 1), "x", counter)];
         let unrelated = vec![with_adapter(other, "x", 9)];
         table(vec![

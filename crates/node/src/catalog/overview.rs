@@ -72,7 +72,8 @@ fn reach(state: &Node, site: &ModelSite, rows: &BTreeMap<NodeId, ResidencyRow>) 
     let of_node = |node: &NodeId| {
         let seat = rows.get(node).map_or(Some(None), |row| row.resident(site.id).map(|it| it.seat))?;
         let row = ledger.node(seat.unwrap_or(*node)).filter(|row| row.profile.role == Role::Engine)?;
-        let (shape, local) = (row.shape?, row.total() as usize);
+        let shape = row.shape?;
+        let local = row.total() as usize;
         let lendable = Some(ledger.pools_for(row.instance).map(|pool| pool.capacity(&shape) as usize).sum());
         let groups =
             row.index_span.map_or_else(Default::default, |span| LocalGroups::Index { span: span.get().into() });
@@ -84,16 +85,20 @@ fn reach(state: &Node, site: &ModelSite, rows: &BTreeMap<NodeId, ResidencyRow>) 
 /// The entries of `/v1/models` that `holder` may use. Each model is followed by the aliases and the adapters that resolve
 /// to it.
 pub async fn entries(state: &Arc<Node>, holder: &KeyHolder) -> Vec<Value> {
-    let (table, mut loaded, mut aliases) = (refresh(state, Ask::Adapters).await, BTreeSet::new(), Vec::new());
+    let table = refresh(state, Ask::Adapters).await;
+    let mut loaded = BTreeSet::new();
+    let mut aliases = Vec::new();
     for site in table.sites() {
         loaded.extend(site.group.nodes.iter().any(|node| is_loaded(state, &site, *node)).then_some(site.id));
         aliases.extend(site.names[1..].iter().cloned());
     }
     let usable = |name: &str| table.resolve(Some(name)).filter(|target| table.ambiguity(target).is_none());
-    let (mut seen, mut further) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut seen = BTreeSet::new();
+    let mut further = BTreeMap::<_, Vec<_>>::new();
     for name in aliases.iter().map(String::as_str).chain(table.adapter_names()).filter(|name| seen.insert(*name)) {
         let Some(target) = usable(name) else { continue };
-        let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
+        let site = &target.site;
+        let is_loaded = loaded.contains(&target.site.id);
         let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
             (Some(NameKind::Alias), _) => entry(site, name, None, is_loaded),
             (None, adapter @ Some(_)) => entry(site, name, adapter, is_loaded),
@@ -159,10 +164,13 @@ pub(crate) fn log_conflicts(
 /// Gives the `instances` of `/cluster` the names of their models, and adds `models` and `name_conflicts`.
 pub async fn describe(state: &Arc<Node>, cluster: &mut Value) {
     let table = tokio::time::timeout(STATUS_PATIENCE, refresh(state, Ask::Announced)).await;
-    let (table, rows) = (table.unwrap_or_else(|_| current(state)), residency_rows(state));
-    let (mut models, mut names) = (BTreeMap::<String, Summary>::new(), BTreeMap::new());
+    let table = table.unwrap_or_else(|_| current(state));
+    let rows = residency_rows(state);
+    let mut models = BTreeMap::<String, Summary>::new();
+    let mut names = BTreeMap::new();
     for site in table.sites() {
-        let (name, fixed) = (site.name().to_owned(), ResidencyRow::fixed(site.id));
+        let name = site.name().to_owned();
+        let fixed = ResidencyRow::fixed(site.id);
         let summary = models.entry(name.clone()).or_insert_with(|| Summary { name, ..Summary::default() });
         for node in site.group.nodes.iter().copied() {
             summary.nodes += 1;

@@ -60,7 +60,8 @@ impl Library {
         packed: impl Future<Output = Result<Arc<[u8]>, NodeError>>,
     ) -> Result<ModelDescription, NodeError> {
         let cell = {
-            let (mut slots, used) = (self.slots(), Instant::now());
+            let mut slots = self.slots();
+            let used = Instant::now();
             let slot = slots.entry(hash).or_insert_with(|| Slot { cell: Arc::default(), used });
             slot.used = used;
             slot.cell.clone()
@@ -69,9 +70,11 @@ impl Library {
             return Ok(loaded.description.clone());
         }
         let load = async || {
-            let (bytes, turn) = (packed.await?, self.loads.clone().acquire_owned().await);
+            let bytes = packed.await?;
+            let turn = self.loads.clone().acquire_owned().await;
             blocking(move || {
-                let (_turn, unpacked) = (turn, DescriptionParts::unpack(&bytes, hash));
+                let _turn = turn;
+                let unpacked = DescriptionParts::unpack(&bytes, hash);
                 let invalid = |error| NodeError::Internal(format!("cannot read the model's description: {error}"));
                 let (parts, encoded_bytes) = unpacked.map_err(invalid)?;
                 Ok(Loaded { description: parts.build(), encoded_bytes })
@@ -91,7 +94,8 @@ impl Library {
         let loaded = slots.iter().filter(|(_, slot)| slot.cell.initialized());
         let mut loaded = Vec::from_iter(loaded.map(|(hash, slot)| (slot.is_in_use(), slot.used, slot.bytes(), *hash)));
         loaded.sort_unstable();
-        let (mut bytes, mut dropped) = (loaded.pop().map_or(0, |(.., bytes, _)| bytes), Vec::new());
+        let mut bytes = loaded.pop().map_or(0, |(.., bytes, _)| bytes);
+        let mut dropped = Vec::new();
         for (is_in_use, _, more, hash) in loaded.into_iter().rev() {
             bytes += more;
             dropped.extend((bytes > self.budget && !is_in_use).then(|| slots.remove(&hash)));

@@ -118,8 +118,9 @@ impl DescriptionParts {
     /// Takes about a third as long as reading the tokenizer.
     pub fn pack(&self) -> Result<PackedDescription, DescriptionError> {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self.clone();
-        let (vocabulary, max_len, takes_images) =
-            (tokenizer.hash_vocabulary(settings.input_vocab), settings.max_len, images.is_some());
+        let vocabulary = tokenizer.hash_vocabulary(settings.input_vocab);
+        let max_len = settings.max_len;
+        let takes_images = images.is_some();
         let all = Encoded {
             tokenizer: tokenizer.export(),
             chat: chat.as_ref().map(ChatTemplate::export),
@@ -131,7 +132,8 @@ impl DescriptionParts {
         };
         let ModelSettings { eos, embedding, pooler, .. } = &all.settings;
         let form = distkv_codec::to_vec(&(vocabulary, &all.tokenizer, &all.chat, eos, embedding, pooler));
-        let (form, encoded) = (blake3::hash(&form).into(), distkv_codec::to_vec(&all));
+        let form = blake3::hash(&form).into();
+        let encoded = distkv_codec::to_vec(&all);
         let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(&encoded)?;
         let options = OutputOptions::of(self);

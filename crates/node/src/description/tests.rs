@@ -12,7 +12,8 @@ use crate::description::{ModelSettings, PackedDescription};
 fn parts(max_len: usize) -> DescriptionParts {
     let dir = tempfile::tempdir().unwrap();
     write_tokenizer(dir.path(), 320).unwrap();
-    let (tokenizer, (defaults, policy)) = (Tokenizer::open(dir.path()).unwrap().unwrap(), Default::default());
+    let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
+    let (defaults, policy) = Default::default();
     let special = [("eos_token".to_owned(), json!("."))].into_iter().collect();
     DescriptionParts {
         tokenizer,
@@ -39,7 +40,8 @@ fn parts(max_len: usize) -> DescriptionParts {
 async fn an_unpacked_description_behaves_like_the_original_and_has_the_same_hash() {
     let PackedDescription { outline, bytes } = parts(64).pack().unwrap();
     assert_eq!(DescriptionParts::unpack(&bytes, outline.hash).unwrap().0.pack().unwrap().outline, outline);
-    let (library, original) = (Library::new(0), parts(64).build());
+    let library = Library::new(0);
+    let original = parts(64).build();
     assert!(library.get([0; 32], async { Ok(bytes.clone()) }).await.is_err(), "the hash is another");
     let unpacked = library.get(outline.hash, async { Ok(bytes) }).await.unwrap();
     let chat = Chat { messages: vec![json!({"role": "user", "content": "there"})], ..Chat::default() };
@@ -50,7 +52,8 @@ async fn an_unpacked_description_behaves_like_the_original_and_has_the_same_hash
 
 #[tokio::test]
 async fn a_description_is_loaded_once_and_the_least_recently_used_one_makes_room() {
-    let (all, loads) = ([64, 65, 66].map(|max_len| parts(max_len).pack().unwrap()), AtomicUsize::new(0));
+    let all = [64, 65, 66].map(|max_len| parts(max_len).pack().unwrap());
+    let loads = AtomicUsize::new(0);
     let size = EXPANSION * DescriptionParts::unpack(&all[0].bytes, all[0].outline.hash).unwrap().1;
     let library = Library { budget: 2 * size, ..Library::new(0) };
     let get = async |index: usize| {

@@ -36,16 +36,20 @@ impl Choice {
         is_stream: bool,
         pin: Option<WeightsSource>,
     ) -> Result<(Vec<Self>, Option<WeightsSource>), NodeError> {
-        let (count, is_continued, mut pin) = (choices.len(), pin.is_some(), pin.or(model.pin));
+        let count = choices.len();
+        let is_continued = pin.is_some();
+        let mut pin = pin.or(model.pin);
         let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
-        let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<PromptBlocks>::default());
+        let mut submitted = Vec::<Choice>::with_capacity(count);
+        let mut blocks = Arc::<PromptBlocks>::default();
         for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
             blocks = if index.is_multiple_of(n) { Arc::default() } else { blocks };
             let task = DispatchedWork { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
             if index.is_multiple_of(n) {
                 name_long_prompt(state, &task).await?;
             }
-            let (tenant, bytes) = (task.work.flow.tenant, task.work.bytes());
+            let tenant = task.work.flow.tenant;
+            let bytes = task.work.bytes();
             // The embeddings of one request are submitted in several parts.
             let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
             // If a choice is refused, the earlier ones are dropped, which cancels them.
@@ -148,7 +152,8 @@ pub struct ChoiceClient {
 impl ChoiceClient {
     /// Delivers, and returns true if that has filled the buffer.
     pub(crate) fn fills_with(&self, delivery: Delivery) -> bool {
-        let (buffer @ Buffer { bytes, is_full, .. }, more) = (&*self.buffer, delivery.bytes());
+        let buffer @ Buffer { bytes, is_full, .. } = &*self.buffer;
+        let more = delivery.bytes();
         // The flag is set before the delivery, so the reader sees it when it has read everything.
         let fills = !buffer.has_room_for(bytes.fetch_add(more, Ordering::SeqCst) + more)
             && !is_full.swap(true, Ordering::SeqCst);
@@ -176,9 +181,10 @@ pub struct Choice {
 
 impl Choice {
     fn new(state: &Arc<Node>, job: DispatchJob<DispatchedWork>, limit: usize) -> Self {
-        let (DispatchedWork { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
-        let (model, prompt_logprobs) =
-            (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
+        let DispatchedWork { work, model, .. } = &job.request;
+        let (sender, deliveries) = mpsc::unbounded_channel();
+        let model = model.clone();
+        let prompt_logprobs = work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1));
         let budget = state.budget_for(model.record.is_background());
         let reservation = (limit < usize::MAX).then(|| budget.open_for_output());
         let buffer =
@@ -207,7 +213,8 @@ impl Choice {
     async fn receive(&mut self) -> Result<Option<RunnerOutput<Detail>>, NodeError> {
         let delivery =
             self.deliveries.recv().await.ok_or_else(|| NodeError::Internal("the request has ended".into()))?;
-        let (buffer @ Buffer { bytes, is_full, .. }, less) = (&*self.buffer, delivery.bytes());
+        let buffer @ Buffer { bytes, is_full, .. } = &*self.buffer;
+        let less = delivery.bytes();
         if bytes.fetch_sub(less, Ordering::SeqCst) - less <= buffer.capacity() / 2
             && is_full.swap(false, Ordering::SeqCst)
         {

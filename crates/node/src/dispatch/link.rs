@@ -110,11 +110,15 @@ async fn serve(
     mut ingress: Ingress,
 ) -> Result<(), Loss> {
     let (Ingress::Here(node, _) | Ingress::At(node, _)) = ingress;
-    let (is_local, clock) = (matches!(ingress, Ingress::Here(..)), &state.ingress);
+    let is_local = matches!(ingress, Ingress::Here(..));
+    let clock = &state.ingress;
     let mut runner = Runner::<Arc<TokenizedRequest>, Detail>::new(clock.now(), is_local);
-    let (mut runs, mut handles, mut batch) = (FuturesUnordered::new(), HashMap::new(), Vec::new());
+    let mut runs = FuturesUnordered::new();
+    let mut handles = HashMap::new();
+    let mut batch = Vec::new();
     let (progress, mut reports) = mpsc::unbounded_channel();
-    let (mut messages, mut timer) = (pin!(messages), pin!(sleep_until(clock.start.into())));
+    let mut messages = pin!(messages);
+    let mut timer = pin!(sleep_until(clock.start.into()));
     loop {
         let due = runner.poll_timeout().map(|at| tokio::time::Instant::from(clock.start + at));
         if let Some(due) = due.filter(|due| *due != timer.deadline()) {
@@ -139,7 +143,8 @@ async fn serve(
         while let Some(action) = runner.poll_action() {
             match action {
                 RunnerAction::Start(offer) => {
-                    let (id, ending) = (offer.id, Arc::new(OnceLock::new()));
+                    let id = offer.id;
+                    let ending = Arc::new(OnceLock::new());
                     let run = Run { state, is_local, progress: progress.clone(), ending: ending.clone(), offer };
                     let (run, handle) = abortable(run.run());
                     runs.push(run.map(move |_| id));

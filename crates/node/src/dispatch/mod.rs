@@ -62,7 +62,8 @@ struct Link {
 
 impl DispatchDriver {
     pub fn new(member: &Membership) -> Self {
-        let (dispatcher, (clients, links)) = (Dispatcher::new(member.directory.clone()), Default::default());
+        let dispatcher = Dispatcher::new(member.directory.clone());
+        let (clients, links) = Default::default();
         let inner = Mutex::new(Inner { dispatcher, clients, links, last_id: 0, timeout: None });
         Self { inner, start: Instant::now(), sooner: Notify::new(), runtime: OnceLock::new() }
     }
@@ -192,7 +193,8 @@ impl Inner {
     fn send(&mut self, state: &Arc<Node>, node: NodeId, message: IngressMessage<Arc<TokenizedRequest>>) {
         let link = self.links.entry(node).or_insert_with(|| {
             self.last_id += 1;
-            let ((messages, outbox), id) = (mpsc::unbounded_channel(), self.last_id);
+            let (messages, outbox) = mpsc::unbounded_channel();
+            let id = self.last_id;
             let runtime = state.ingress.runtime.get().expect("the server has started");
             Link { id, messages, task: runtime.spawn(link::open(state.clone(), node, id, outbox)).abort_handle() }
         });

@@ -93,7 +93,8 @@ impl Run<'_> {
         if self.is_local {
             return Ok(None);
         }
-        let (state, work) = (self.state, &self.offer.request);
+        let state = self.state;
+        let work = &self.offer.request;
         state.authorize(work.key).await.or(Err(OfferRefusal::Unauthorized))?;
         let admitted = state.admit().map_err(|error| match error {
             NodeError::NotReady(cause) if !state.is_draining() => OfferRefusal::NotReady(cause),
@@ -111,11 +112,13 @@ impl Run<'_> {
 
     /// Another node's request has a `reservation`.
     async fn accept(&self, reservation: Option<&Reservation>) -> Result<Accepted, OfferRefusal> {
-        let (state, RequestOffer { model, pin, has_place, request: work, .. }) = (self.state, &*self.offer);
+        let state = self.state;
+        let RequestOffer { model, pin, has_place, request: work, .. } = &*self.offer;
         let has_vocabulary = |model: &usize| state.host.outline(*model).vocabulary == work.vocabulary;
         let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(OfferRefusal::OtherModel)?;
         let request = residency::ModelRequest { model, tenant: work.flow.tenant, has_place: *has_place };
-        let (form, mut has_place) = (state.host.outline(model).form, *has_place);
+        let form = state.host.outline(model).form;
+        let mut has_place = *has_place;
         let waits = || {
             has_place = true;
             self.report(RunProgress::Waiting);
@@ -162,7 +165,8 @@ impl Run<'_> {
         adapter: Option<Arc<Adapter>>,
         reservation: Option<&Reservation>,
     ) -> Result<EngineRequest, OfferRefusal> {
-        let (state, RequestOffer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
+        let state = self.state;
+        let RequestOffer { resume, max_tokens, request: work, .. } = &*self.offer;
         let tokens = work.context() + (resume.len() + 1).min(*max_tokens);
         let limit = instance.description.settings.max_len;
         if tokens > limit {
@@ -226,12 +230,14 @@ impl Run<'_> {
 
     /// The offer has been `received` at that time.
     async fn follow(&self, mut accepted: Accepted, received: Instant) {
-        let (Accepted { stream, instance, adapter, .. }, offer) = (&mut accepted, &self.offer);
+        let Accepted { stream, instance, adapter, .. } = &mut accepted;
+        let offer = &self.offer;
         let is_timed = offer.request.is_timed_by_runner && offer.max_tokens > 0 || !offer.request.inputs.is_empty();
         let metrics = if is_timed { Arc::downgrade(&instance.monitor.metrics) } else { Default::default() };
         let timings =
             Timings::new(metrics, received.checked_sub(offer.age).unwrap_or(received), offer.request.prompt.len());
-        let (mut timed, mut has_started) = (Timed(timings.resuming(offer.resume.len()), self.ending.clone()), false);
+        let mut timed = Timed(timings.resuming(offer.resume.len()), self.ending.clone());
+        let mut has_started = false;
         let _kept = adapter.clone().map(|adapter| KeptIfHeld(self, adapter));
         let pass_on = async {
             loop {

@@ -65,7 +65,8 @@ impl Naming {
 impl DispatchedWork {
     /// Takes about 5 ns per token, once.
     pub fn prompt(&self) -> Prompt<'_> {
-        let (Self { work, model, blocks, .. }, tokens) = (self, self.work.prompt.len());
+        let Self { work, model, blocks, .. } = self;
+        let tokens = self.work.prompt.len();
         let Some(naming) = blocks.naming.get() else { return Prompt { names: &[], tokens, sizes: UNKNOWN_SIZES } };
         let chain = blocks.chain.get_or_init(|| {
             let variant =
@@ -99,7 +100,8 @@ impl Payload for DispatchedWork {
 
 impl Cluster<DispatchedWork> for Node {
     fn holders(&self, DispatchedWork { work, max_tokens, model, blocks }: &DispatchedWork) -> Vec<Holder> {
-        let (table, context) = (self.catalog.table(), work.context() + max_tokens);
+        let table = self.catalog.table();
+        let context = work.context() + max_tokens;
         let is_sendable = context <= MAX_TOKENS && work.bytes() + 4 * max_tokens <= MAX_MESSAGE_BYTES;
         let stays = !is_sendable || self.member.places_locally && model.own.is_some();
         // A request without a limit of its own may begin at a node with a shorter context, and moves on at the end of that.
@@ -110,7 +112,8 @@ impl Cluster<DispatchedWork> for Node {
         };
         let mut holders = Vec::new();
         let mut add = |site: &ModelSite, is_wanted: &dyn Fn(NodeId) -> bool| {
-            let (naming, weights) = (Naming::of(site, work), site.facts.map(|facts| facts.identity.source));
+            let naming = Naming::of(site, work);
+            let weights = site.facts.map(|facts| facts.identity.source);
             let shares_names = naming.is_some_and(|naming| naming == *blocks.naming.get_or_init(|| naming));
             let nodes = site.group.nodes.iter().filter(|node| is_wanted(**node));
             holders.extend(nodes.map(|node| Holder { node: *node, model: site.id, weights, shares_names }));

@@ -26,7 +26,8 @@ fn offer() -> RequestOffer<TokenizedRequest> {
         prompt_logprobs: true,
         flow: Flow { tenant: 3, priority: -2, request: 7, arrived_us: 11 },
     };
-    let (model, age) = (ModelId([4; 6]), Duration::from_secs(5));
+    let model = ModelId([4; 6]);
+    let age = Duration::from_secs(5);
     let resume = vec![6];
     RequestOffer {
         id: ID,
@@ -64,9 +65,11 @@ fn an_offer_arrives_as_it_was_sent_unless_a_value_is_out_of_range() {
 
 #[test]
 fn large_outputs_travel_in_parts_that_the_ingress_accepts() {
-    let (work, mut parts) = (offer().request, Vec::new());
+    let work = offer().request;
+    let mut parts = Vec::new();
     let position = |at: usize| TokenLogprobs { sampled: -(at as f32), rank: 1, top: vec![(at as u32, -0.5); 20] };
-    let (logprobs, experts) = (Vec::from_iter((1..work.prompt.len()).map(position)), Vec::from_iter(0..u16::MAX));
+    let logprobs = Vec::from_iter((1..work.prompt.len()).map(position));
+    let experts = Vec::from_iter(0..u16::MAX);
     split(engine::EngineOutput::PromptLogprobs(logprobs.clone()), |part| parts.push(part));
     split(engine::EngineOutput::Routing { offset: 0, experts: experts.clone() }, |part| parts.push(part));
     let mut gathered = (Vec::new(), Vec::new());

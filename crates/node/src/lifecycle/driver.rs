@@ -203,7 +203,8 @@ impl LifecycleDriver {
     }
 
     async fn load(&mut self, model: usize, grant: Grant) -> Result<()> {
-        let (started, opened) = (Instant::now(), self.around.opener.take(model).context("no files are open"));
+        let started = Instant::now();
+        let opened = self.around.opener.take(model).context("no files are open");
         let seat = self.seats.get(grant.seat, &self.around.residence).await;
         let vacant = seat.as_ref().ok().cloned();
         let start = async { self.start_instance(model, opened?, seat?, grant).await };
@@ -227,11 +228,12 @@ impl LifecycleDriver {
         seat: NodeControl,
         grant: Grant,
     ) -> Result<()> {
-        let (Surroundings { control, config, room, node, residence, list, rank, ranks, progress, .. }, started) =
-            (&self.around, Instant::now());
+        let Surroundings { control, config, room, node, residence, list, rank, ranks, progress, .. } = &self.around;
+        let started = Instant::now();
         let has_only_weights = grant.has_only_weights;
         let OpenedFiles { entry, files, is_described } = opened;
-        let (words, host_tiers) = (entry.options.source.model.clone(), self.host_tiers());
+        let words = entry.options.source.model.clone();
+        let host_tiers = self.host_tiers();
         let load = AgreedLoad { index: entry.index, words, host_tiers, has_only_weights };
         // A tier has the size and the shape that follow from the list at its time.
         let entries = list.entries();
@@ -239,7 +241,8 @@ impl LifecycleDriver {
         self.retained.retain(|(of, tier)| of.host_tiers == host_tiers && is_listed(of) && tier.is_valid_at(control));
         let is_own = |of: &AgreedLoad| of.words == load.words && !has_only_weights;
         let retained = self.retained.iter().find(|(of, _)| is_own(of)).map(|(_, tier)| tier.clone());
-        let (options, sizes) = (load.adapt(&entry.options), entry.sizes);
+        let options = load.adapt(&entry.options);
+        let sizes = entry.sizes;
         let allotment = Allotment { grant, room: *room, sizes, later: self.residents.iter().map(|it| it.later).sum() };
         let loading = Loading {
             options,
@@ -259,7 +262,8 @@ impl LifecycleDriver {
             progress: progress.clone(),
             is_first: self.around.residence.is_starting(),
         };
-        let (ranks, order) = (ranks.clone(), load.clone());
+        let ranks = ranks.clone();
+        let order = load.clone();
         let work = move || loading.run(ranks.map(|ranks| ranks.lead(order)).transpose()?);
         let (instance, served) = outcome(on_thread("load", work)).await?;
         self.retained.retain(|(of, _)| !is_own(of));
@@ -274,7 +278,8 @@ impl LifecycleDriver {
         let Some(resident) = self.residents.last_mut() else { return Ok(()) };
         let Some(started) = resident.loads_since.take() else { return Ok(()) };
         let Surroundings { options, duty, node, residence, has_joined, .. } = &mut self.around;
-        let (instance, control) = (&resident.instance, resident.instance.node());
+        let instance = &resident.instance;
+        let control = resident.instance.node();
         has_joined.wait_for(|has_joined| *has_joined).await?;
         // A batch runner looks for its cluster only after the load.
         if *duty != Duty::BatchRunner {
@@ -285,8 +290,10 @@ impl LifecycleDriver {
             }
             instance.wait_for_lendable_memory().await;
         }
-        let (updates, node) = (instance.updates().cloned(), node.clone());
-        let (model, ready) = (resident.served.model, resident.served.ready.clone());
+        let updates = instance.updates().cloned();
+        let node = node.clone();
+        let model = resident.served.model;
+        let ready = resident.served.ready.clone();
         let catch_up = tokio::spawn(async move {
             OptionFuture::from(updates.as_ref().map(|updates| node.catch_up(model, updates))).await;
             ready.store(true, Ordering::Release);
@@ -313,13 +320,15 @@ impl LifecycleDriver {
     }
 
     async fn unload(&mut self, model: usize) -> Result<()> {
-        let (lost, position) = (self.lost(), self.position_of(model)?);
+        let lost = self.lost();
+        let position = self.position_of(model)?;
         self.residents[position].instance.close();
         tokio::select! {
             reason = first_loss(&lost) => bail!("exiting because {reason}"),
             () = self.residents[position].served.activity.idle() => self.around.node.vacate(model),
         }
-        let (started, limit) = (Instant::now(), self.around.options.drain_limit());
+        let started = Instant::now();
+        let limit = self.around.options.drain_limit();
         let Resident { instance, load, served, .. } = self.residents.remove(position);
         let name = self.around.residence.name(served.model);
         drop(served);

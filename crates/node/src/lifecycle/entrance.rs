@@ -89,7 +89,8 @@ impl Joining {
 
     pub async fn join(mut self, node: &NodeControl) -> Result<()> {
         // Nobody knows a port that the system has just chosen.
-        let (may_be_known, started) = (self.takes_updates && self.bootstrap.listen.port() != 0, Instant::now());
+        let may_be_known = self.takes_updates && self.bootstrap.listen.port() != 0;
+        let started = Instant::now();
         self.bootstrap.wait_for_members(node, self.min_members).await?;
         while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -30,7 +30,8 @@ pub struct StartGuard {
 impl StartGuard {
     /// Call it in a runtime.
     pub fn new(ranks: Watch) -> anyhow::Result<Self> {
-        let (mut handlers, ending) = (signals::install()?, Arc::new(Mutex::new(())));
+        let mut handlers = signals::install()?;
+        let ending = Arc::new(Mutex::new(()));
         let shared = ending.clone();
         let task = tokio::spawn(async move {
             let signal = tokio::select! {

@@ -47,7 +47,8 @@ impl FileOpener {
         self: &Arc<Self>,
         mut orders: mpsc::UnboundedReceiver<ResidenceOrder>,
     ) -> mpsc::UnboundedReceiver<ResidenceOrder> {
-        let (opener, (sender, others)) = (self.clone(), mpsc::unbounded_channel());
+        let opener = self.clone();
+        let (sender, others) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Some(order) = orders.recv().await {
                 match order {
@@ -66,12 +67,14 @@ impl FileOpener {
     }
 
     async fn open(self: Arc<Self>, opening: Opening) {
-        let (opener, name) = (self.clone(), self.residence.name(opening.model));
+        let opener = self.clone();
+        let name = self.residence.name(opening.model);
         let entry = self.list.entries().iter().find(|entry| entry.known.name == name).cloned();
         let work = move || {
             let entry = entry.context("it is no longer listed")?;
             let first = opener.first.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let (is_described, report) = (first.is_some(), |bytes| opener.residence.downloaded(opening, bytes));
+            let is_described = first.is_some();
+            let report = |bytes| opener.residence.downloaded(opening, bytes);
             let files = first.map_or_else(|| open(&entry.options, report), Ok)?;
             Ok(OpenedFiles { entry, files, is_described })
         };
@@ -89,9 +92,11 @@ impl FileOpener {
 fn open(options: &ServeOptions, report: impl Fn(u64) + Sync) -> Result<ModelFiles> {
     let remote = setup::downloads(options)?;
     let cached_bytes = || remote.iter().map(hub::cached_bytes).sum::<u64>();
-    let (before, (opening, ended)) = (cached_bytes(), channel::<()>());
+    let before = cached_bytes();
+    let (opening, ended) = channel::<()>();
     std::thread::scope(|scope| {
-        let (_opening, report) = (opening, &report);
+        let _opening = opening;
+        let report = &report;
         let watch = move || {
             while ended.recv_timeout(REPORT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 report(cached_bytes().saturating_sub(before));

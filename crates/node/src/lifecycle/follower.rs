@@ -46,15 +46,16 @@ pub fn run(
 ) -> anyhow::Result<ExitCode> {
     let Listening { runtime, mut signals } = listening.map_or_else(Listening::start, Ok)?;
     let Formation { rank, group, config, is_self_launched } = formation;
-    let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
+    let watch = group.watch().clone();
+    let (sender, finished) = std::sync::mpsc::channel::<()>();
     // The leader reads the list of models again, and sends it with each load.
     let _ignored = runtime.block_on(async { list::watch(&models[0]) })?;
     let compute = move || {
         let _dropped_last = sender;
         let mut prepare = |order: AgreedLoad| {
             let options = order.options(&models)?;
-            let (mut config, files) =
-                (parts::node_config(&options, Some(&rank), &bootstrap, (None, ""))?, setup::open(&options)?);
+            let mut config = parts::node_config(&options, Some(&rank), &bootstrap, (None, ""))?;
+            let files = setup::open(&options)?;
             let mut parts = parts::model_parts(&options, Some(&rank), (&files, order.host_tiers), &mut config)?;
             load::share_reading(&mut parts, loaders.take(), &files)?;
             parts.progress = Box::new(drop);

@@ -46,9 +46,11 @@ impl Formation {
         children: &mut Children,
     ) -> Result<(Self, Minutes)> {
         let options = &models[0];
-        let (layout, launched) = (options.parallel.layout(), rank.filter(|rank| rank.size > 1));
+        let layout = options.parallel.layout();
+        let launched = rank.filter(|rank| rank.size > 1);
         let inherited = coordinator().filter(|_| launched.is_some());
-        let (is_self_launched, size) = (launched.is_none() || inherited.is_some(), layout.ranks() as u32);
+        let is_self_launched = launched.is_none() || inherited.is_some();
+        let size = layout.ranks() as u32;
         let rank = launched.unwrap_or(Rank { rank: 0, size, local_rank: 0, local_size: size, master: None, job: None });
         ensure!(
             rank.size.is_multiple_of(size) || options.source.place.is_some(),

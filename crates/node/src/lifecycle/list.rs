@@ -105,7 +105,8 @@ impl List {
                 .await?;
         let is_same = |entry: &ModelEntry| before.iter().any(|other| other.is_like(entry));
         let models = entries.iter().map(|it| (it.own.clone(), it.packed.clone(), it.known.clone(), !is_same(it)));
-        let (models, summary) = (models.collect(), summary(&before, &entries));
+        let models = models.collect();
+        let summary = summary(&before, &entries);
         // The server may order a new model to be opened at once.
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = entries.into();
         state.relist(models);
@@ -127,7 +128,8 @@ fn summary(before: &[ModelEntry], after: &[ModelEntry]) -> String {
 
 /// Warns if always-resident models would take all the seats of a job's `nodes`, so that some other model cannot be loaded.
 pub fn check_room(known: &[ResidenceModel], nodes: usize, max_resident: usize) {
-    let (seats, with_kv) = (nodes * max_resident, known.iter().filter(|model| model.footprint.kind != Kind::Encoder));
+    let seats = nodes * max_resident;
+    let with_kv = known.iter().filter(|model| model.footprint.kind != Kind::Encoder);
     let (resident, others): (Vec<_>, Vec<_>) = with_kv.partition(|model| model.is_always_resident);
     let homeless = resident.iter().skip(seats).chain(others.iter().filter(|_| resident.len() >= seats));
     let names = Vec::from_iter(homeless.map(|model| model.name.as_str())).join("`, `");

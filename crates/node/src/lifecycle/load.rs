@@ -43,8 +43,8 @@ pub struct Loading {
 impl Loading {
     /// Also returns the server's view of the instance. With several ranks, `group` has them.
     pub fn run(mut self, group: Option<Group>) -> Result<(Instance, crate::LoadedModel)> {
-        let (parts, known) =
-            (description::parts(&self.options, &self.files, setup::images(&self.files))?, self.packed.take());
+        let parts = description::parts(&self.options, &self.files, setup::images(&self.files))?;
+        let known = self.packed.take();
         let (instance, packed) = std::thread::scope(|scope| {
             let pack = || known.map_or_else(|| parts.pack(), Ok);
             let packing = std::thread::Builder::new().name("describe".into()).spawn_scoped(scope, pack)?;
@@ -67,7 +67,8 @@ impl Loading {
         share_reading(&mut parts, self.loaders.take(), files)?;
         parts.updates.iter_mut().try_for_each(|config| updates::read_modules(options, files, config))?;
         self.progress.set_total(files.weights.total_bytes());
-        let (mut show, progress) = (parts.progress, self.progress.clone());
+        let mut show = parts.progress;
+        let progress = self.progress.clone();
         parts.progress = Box::new(move |bytes| {
             progress.set_loaded(bytes);
             show(bytes);

@@ -57,7 +57,8 @@ impl PrivateCluster {
         let lenders = (1..nodes).map(lender).collect::<Result<Vec<_>>>()?;
         (config.join, config.lend) = (lenders.iter().map(|it| it.control_address().to_string()).collect(), 0.0);
         let loading = Instant::now();
-        let (instance, load_time) = (engine(&config)?, loading.elapsed());
+        let instance = engine(&config)?;
+        let load_time = loading.elapsed();
         await_members(&instance, lenders.len())?;
         let node = node_around(&instance, options, files)?;
         Ok((Self { instance, load_time, lenders }, node))
@@ -71,12 +72,13 @@ impl PrivateCluster {
 
 fn node_around(instance: &Instance, options: &ServeOptions, files: &ModelFiles) -> Result<Node> {
     let images = setup::images(files).filter(|_| instance.vision().is_some());
-    let (own, parts) = (description::own_model(options, files)?, description::parts(options, files, images)?);
+    let own = description::own_model(options, files)?;
+    let parts = description::parts(options, files, images)?;
     let (engine, identity) = instance.handle().cloned().zip(instance.identity()).context("it has no engine")?;
     let outline =
         Outline { max_len: parts.settings.max_len, takes_images: parts.images.is_some(), ..Outline::default() };
-    let (packed, ready) =
-        (PackedDescription { outline, ..PackedDescription::default() }, Arc::new(AtomicBool::new(true)));
+    let packed = PackedDescription { outline, ..PackedDescription::default() };
+    let ready = Arc::new(AtomicBool::new(true));
     let monitor = report::monitor(instance.into(), Some(&own.names[0]));
     let loaded = LoadedModel {
         id: instance.id(),
@@ -92,7 +94,8 @@ fn node_around(instance: &Instance, options: &ServeOptions, files: &ModelFiles) 
         discovers_until: Instant::now(),
         activity: Default::default(),
     };
-    let (directory, is_batch_invariant) = (instance.node().directory().clone(), own.is_batch_invariant);
+    let directory = instance.node().directory().clone();
+    let is_batch_invariant = own.is_batch_invariant;
     let member = Membership { directory, places_locally: true, is_batch_invariant, ..Membership::default() };
     let residence = Residence::of_loaded(&member, Some(&own.names[0]));
     Ok(Node::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(loaded))
@@ -100,7 +103,8 @@ fn node_around(instance: &Instance, options: &ServeOptions, files: &ModelFiles) 
 
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
 fn await_members(node: &Instance, count: usize) -> anyhow::Result<()> {
-    let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
+    let view = node.view();
+    let deadline = Instant::now() + NODE_TIMEOUT;
     while view.members() < count || !view.covers_lendable_memory(&node.stats()) {
         if Instant::now() > deadline {
             bail!("the memory of the cluster's {count} other node(s) was not available within {NODE_TIMEOUT:?}");

@@ -59,7 +59,8 @@ impl AgreedLoad {
 impl NodeRanks {
     /// `config` is for the transports between the ranks.
     pub fn new(first: Group, config: NodeConfig, rank: Rank, options: &ServeOptions) -> Self {
-        let (watch, config) = (first.watch().clone(), (config, rank, options.engine.device));
+        let watch = first.watch().clone();
+        let config = (config, rank, options.engine.device);
         Self { watch, orders: Mutex::new(Some(first)), is_fixed: !options.can_unload(), config }
     }
 
@@ -89,7 +90,8 @@ impl NodeRanks {
 
     /// Returns the leader's `load`, and what this rank needs to connect its group.
     fn agree(&self, load: AgreedLoad) -> Result<(AgreedLoad, Listeners, Assignment)> {
-        let (orders, (config, rank, device)) = (self.orders(), &self.config);
+        let orders = self.orders();
+        let (config, rank, device) = &self.config;
         let orders = orders.as_ref().ok_or_else(|| anyhow!("the ranks have stopped"))?;
         let (load, instance) = orders.agree((), |_| Ok((load, rand::random())))?;
         let (listeners, member) =
@@ -143,10 +145,12 @@ mod tests {
         });
         let members = Vec::from_iter(ranks.iter().map(|((_, member), _)| member.clone()));
         let connect = |((listeners, _), rank): (_, Rank)| {
-            let (members, index) = (members.clone(), rank.rank as usize);
+            let members = members.clone();
+            let index = rank.rank as usize;
             let assignment = Assignment { instance: 1, instances: 1, members, index, ..Assignment::default() };
             let first = Group::connect(listeners, assignment, Patience::new(Duration::from_secs(60))).unwrap();
-            let (watch, config) = (first.watch().clone(), (config.clone(), rank, DeviceName::Cpu));
+            let watch = first.watch().clone();
+            let config = (config.clone(), rank, DeviceName::Cpu);
             NodeRanks { watch, orders: Mutex::new(Some(first)), is_fixed: false, config }
         };
         std::thread::scope(|scope| ranks.map(|rank| scope.spawn(|| connect(rank))).map(|it| it.join().unwrap()))
@@ -154,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_load_that_the_leader_gives_up_while_a_follower_connects_ends_no_rank() {
-        let ([leader, follower], load) = (two_ranks(), |host_tiers| AgreedLoad { host_tiers, ..AgreedLoad::default() });
+        let [leader, follower] = two_ranks();
+        let load = |host_tiers| AgreedLoad { host_tiers, ..AgreedLoad::default() };
         std::thread::scope(|scope| {
             let following = scope.spawn(|| {
                 [(); 2].map(|()| {

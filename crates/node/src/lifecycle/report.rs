@@ -10,9 +10,10 @@ use crate::Monitor;
 
 /// `model` is the served name of the instance's model.
 pub fn monitor(observed: Observed, model: Option<&str>) -> Monitor {
-    let (snapshot, cache) =
-        (cluster_json(observed.clone(), model.map(String::from)), CacheMetrics::of(observed.clone()));
-    let (tiers, Observed { view, stats, ranks, .. }) = (cache.clone(), observed);
+    let snapshot = cluster_json(observed.clone(), model.map(String::from));
+    let cache = CacheMetrics::of(observed.clone());
+    let tiers = cache.clone();
+    let Observed { view, stats, ranks, .. } = observed;
     let cluster = move || {
         let mut cluster = snapshot();
         cluster["cache"] = tiers.json();
@@ -31,7 +32,8 @@ pub fn monitor(observed: Observed, model: Option<&str>) -> Monitor {
 
 /// Prints the addresses of a node whose server has this `url`, and describes its `instance`.
 pub fn describe(node: &NodeControl, url: &str, instance: Option<&Instance>) {
-    let (id, device) = (node.view().read(|own, _| own), instance.map_or("no device", Instance::describe));
+    let id = node.view().read(|own, _| own);
+    let device = instance.map_or("no device", Instance::describe);
     status_line(format_args!("instance {id} on {device}; {url} fabric {}", node.control_address()));
     let Some(instance) = instance else { return };
     for RankInfo { rank, host, stage, first_layer: first, last_layer: last, weight_bytes, .. } in instance.ranks() {
@@ -50,7 +52,8 @@ pub fn describe(node: &NodeControl, url: &str, instance: Option<&Instance>) {
         status_line(format_args!("KV memory of {id} on {pages}"));
     }
     if let Some(memory) = instance.host_pool().and_then(|pool| pool.on_host()) {
-        let (id, size) = (id.host_tier(), Bytes(memory.len()));
+        let id = id.host_tier();
+        let size = Bytes(memory.len());
         status_line(format_args!("KV memory of {id} (host tier, {size}) on {}", memory.pages()));
     }
 }

@@ -79,7 +79,8 @@ impl RunningNode {
         entrance: Entrance,
         (http, url): (Option<SocketAddr>, String),
     ) -> Result<Self> {
-        let (options, _entered) = (&models[0], runtime.enter());
+        let options = &models[0];
+        let _entered = runtime.enter();
         let Entrance { duty, hangups, bootstrap, ranks, loaders, link, progress } = entrance;
         let config = parts::node_config(options, role.rank.as_ref(), &bootstrap, (http, &url))?;
         let watch = ranks.as_ref().map(|ranks| ranks.watch().clone());
@@ -96,7 +97,8 @@ impl RunningNode {
         let room = memory::room(models, role.rank.as_ref())?;
         let alike = options.source.place.map_or(role.nodes, |place| place.alike as usize);
         let (residence, orders) = residence(options, &control, &config, &entries, room, alike, progress.clone());
-        let (ready, (joined, has_joined)) = (Arc::new(AtomicBool::new(false)), watch::channel(false));
+        let ready = Arc::new(AtomicBool::new(false));
+        let (joined, has_joined) = watch::channel(false);
         let monitor = report::monitor(memory.as_ref().map_or_else(|| Observed::from(&control), Observed::from), None);
         let own = entries.iter().map(|entry| (entry.own.clone(), entry.packed.clone())).collect();
         let node = Node::new(member(options, &control, &config), residence.clone(), own, monitor, ready.clone());
@@ -125,7 +127,8 @@ impl RunningNode {
             tokio::spawn(list.clone().follow(hangups, node.clone(), !options.can_unload()));
         }
         let opener = FileOpener::new(list.clone(), residence.clone(), files);
-        let (orders, rank) = (opener.intercept(orders), role.rank.clone());
+        let orders = opener.intercept(orders);
+        let rank = role.rank.clone();
         let around = Surroundings {
             options: options.clone(),
             duty,
@@ -233,7 +236,8 @@ fn residence(
     nodes: usize,
     progress: Arc<LoadProgress>,
 ) -> (Arc<Residence>, mpsc::UnboundedReceiver<ResidenceOrder>) {
-    let (models, publishing) = (Vec::from_iter(entries.iter().map(|entry| entry.known.clone())), control.clone());
+    let models = Vec::from_iter(entries.iter().map(|entry| entry.known.clone()));
+    let publishing = control.clone();
     let number = options
         .source
         .place

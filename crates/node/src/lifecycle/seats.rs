@@ -35,7 +35,9 @@ impl Seats {
             residence.add_seat(of(&seat));
             self.0.push(seat);
         }
-        let (node, seat, started) = (self.0[0].view(), self.0[number].view(), Instant::now());
+        let node = self.0[0].view();
+        let seat = self.0[number].view();
+        let started = Instant::now();
         while number > 0 && !seat.knows_all_of(node) {
             ensure!(started.elapsed() < JOIN_PATIENCE, "the node's control plane does not answer");
             tokio::time::sleep(Duration::from_millis(2)).await;

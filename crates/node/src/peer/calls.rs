@@ -98,7 +98,8 @@ pub async fn ask_any<T: Serialize + DeserializeOwned + Send + 'static>(
     nodes: Vec<NodeId>,
     question: &impl Question,
 ) -> Result<T, NodeError> {
-    let (mut refusal, mut losses) = (None, Vec::new());
+    let mut refusal = None;
+    let mut losses = Vec::new();
     for node in nodes {
         match ask(state, node, question).await {
             Ok(Ok(answer)) => return Ok(answer),

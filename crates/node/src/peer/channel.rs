@@ -116,7 +116,8 @@ async fn within<T>(patience: Duration, work: impl Future<Output = std::io::Resul
 impl ChannelSender {
     /// Fails if a record is not taken within `patience`. The channel is useless once this has failed or been canceled.
     pub async fn send(&mut self, message: &[u8], patience: Duration) -> Result<(), Loss> {
-        let (mut rest, mut record) = (message, Vec::new());
+        let mut rest = message;
+        let mut record = Vec::new();
         loop {
             let part;
             (part, rest) = rest.split_at(rest.len().min(CHUNK_BYTES));
@@ -135,7 +136,8 @@ impl ChannelReceiver {
     /// Fails if the message has more than `limit` bytes, or if a record takes longer than `patience`. The channel is
     /// useless once this has failed or been canceled.
     pub async fn receive(&mut self, limit: usize, patience: Duration) -> Result<Vec<u8>, Loss> {
-        let (mut message, mut record) = (Vec::new(), Vec::new());
+        let mut message = Vec::new();
+        let mut record = Vec::new();
         loop {
             let header = within(patience, self.socket.read_u32_le()).await?.to_le_bytes();
             let length = self.opener.length(&header).ok().flatten();
@@ -162,17 +164,19 @@ pub async fn connect(
     let socket = TcpStream::connect(address).await.map_err(unreachable)?;
     socket.set_nodelay(true).map_err(unreachable)?;
     let session = Session::connect(&Secret::new(*key), secure::Purpose::Http).map_err(unreachable)?;
-    let ((reader, mut writer), header) = (socket.into_split(), BASE64.encode(session.output()));
+    let (reader, mut writer) = socket.into_split();
+    let header = BASE64.encode(session.output());
     let request = format!(
         "GET {PATH} HTTP/1.1\r\nHost: {address}\r\nConnection: upgrade\r\nUpgrade: {UPGRADE}\r\n\
          {HANDSHAKE_HEADER}: {header}\r\n\r\n"
     );
     writer.write_all(request.as_bytes()).await.map_err(unreachable)?;
     let mut reader: SocketReader = BufReader::new(Box::new(reader));
-    let (mut head, mut lines) = ((&mut reader).take(MAX_HEAD_BYTES as u64), String::new());
+    let mut head = (&mut reader).take(MAX_HEAD_BYTES as u64);
+    let mut lines = String::new();
     while !lines.ends_with("\r\n\r\n") && head.read_line(&mut lines).await.map_err(unreachable)? > 0 {}
-    let ((mut sender, mut receiver), mut bytes) =
-        (keys_of(session, &lines)?.attach(reader, Box::new(writer)), Vec::new());
+    let (mut sender, mut receiver) = keys_of(session, &lines)?.attach(reader, Box::new(writer));
+    let mut bytes = Vec::new();
     PROTOCOL.encode(&hello, &mut bytes);
     sender.send(&bytes, HEARTBEAT_TIMEOUT).await?;
     match &*String::from_utf8_lossy(&receiver.receive(MAX_HEAD_BYTES, HEARTBEAT_TIMEOUT).await?) {

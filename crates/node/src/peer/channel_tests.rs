@@ -14,7 +14,8 @@ fn keys(key: [u8; 32], purpose: secure::Purpose) -> Option<[ChannelKeys; 2]> {
 
 /// The other end of a channel, once the opener has sent `messages`, and `edit` has had their bytes.
 async fn after(messages: &[&[u8]], edit: impl FnOnce(&mut Vec<u8>)) -> ChannelReceiver {
-    let ([opening, answering], mut bytes) = (keys(KEY, secure::Purpose::Http).unwrap(), Vec::new());
+    let [opening, answering] = keys(KEY, secure::Purpose::Http).unwrap();
+    let mut bytes = Vec::new();
     let (socket, mut wire) = duplex(4 << 20);
     let mut sender = ChannelSender { socket: Box::new(socket), sealer: opening.0 };
     for message in messages {
@@ -56,7 +57,8 @@ fn a_handshake_needs_the_key_and_is_of_no_use_for_the_fabric() {
 
 #[tokio::test]
 async fn the_hello_of_another_release_is_refused_with_the_reason() {
-    let ([opening, answering], (near, far)) = (keys(KEY, secure::Purpose::Http).unwrap(), duplex(1 << 10));
+    let [opening, answering] = keys(KEY, secure::Purpose::Http).unwrap();
+    let (near, far) = duplex(1 << 10);
     let (reader, writer) = tokio::io::split(near);
     let (mut sender, mut receiver) = opening.attach(BufReader::new(Box::new(reader)), Box::new(writer));
     sender.send(&[PROTOCOL.version + 1], PATIENCE).await.unwrap();

@@ -34,7 +34,8 @@ pub struct Membership {
 impl Default for Membership {
     /// A node without a cluster.
     fn default() -> Self {
-        let (directory, key) = (Directory::new(InstanceId::from_bits(rand::random())), rand::random());
+        let directory = Directory::new(InstanceId::from_bits(rand::random()));
+        let key = rand::random();
         Self {
             directory,
             key,

@@ -65,10 +65,12 @@ impl ResidenceCounters {
 impl Residence {
     /// The requests that wait for their models, as entries of `waits` in `/cluster`.
     pub fn waits(&self) -> Vec<Value> {
-        let (inner, now) = (self.lock(), self.start.elapsed());
+        let inner = self.lock();
+        let now = self.start.elapsed();
         let row = inner.residency.row(now);
         let wait = |(ticket, model, since): (_, usize, Duration)| {
-            let (name, downloaded_mib) = (&self.name(model), inner.residency.opening(model).map(|bytes| bytes >> 20));
+            let name = &self.name(model);
+            let downloaded_mib = inner.residency.opening(model).map(|bytes| bytes >> 20);
             let (stage, is_retiring, current) = match inner.residency.ahead_of(model) {
                 Some((stage, is_retiring, other)) => (stage, is_retiring, Some(self.name(other))),
                 None => (Stage::Empty, false, None),

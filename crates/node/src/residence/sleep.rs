@@ -10,7 +10,8 @@ use crate::{Node, NodeError};
 impl Node {
     /// Returns true once the device is free, or false if the node was woken before. With `aborts`, running requests end.
     pub async fn sleep(&self, aborts: bool) -> Result<bool, NodeError> {
-        let (residence, mut changed) = (&self.residence, self.residence.changed.subscribe());
+        let residence = &self.residence;
+        let mut changed = self.residence.changed.subscribe();
         // The loans of a paused cluster would not end.
         let is_urgent = aborts || self.host.residents().iter().any(|instance| instance.is_paused());
         residence.tick();

@@ -29,7 +29,8 @@ pub fn own_model(args: &ServeOptions, files: &ModelFiles) -> Result<OwnModel> {
 
 /// `files` need no weights.
 pub fn parts(args: &ServeOptions, files: &ModelFiles, images: Option<ImageLayout>) -> Result<DescriptionParts> {
-    let ((chat, variables), parsers) = (args.clients.template(files)?, args.vllm.parsers());
+    let (chat, variables) = args.clients.template(files)?;
+    let parsers = args.vllm.parsers();
     chat.iter().filter(|_| !files.pooler.only_pools).try_for_each(|chat| parsers.check(chat.source()))?;
     let mut defaults = args.vllm.default_sampling(&files.generation);
     defaults.processed_logprobs = args.updates.processes_logprobs();

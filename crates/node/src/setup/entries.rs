@@ -31,14 +31,17 @@ pub fn check(models: &[ServeOptions], before: &[ModelEntry]) -> Result<Vec<Model
         "unsupported: --enable-training-api with several models, because a paused model would keep the others \
          from being loaded"
     );
-    let (mut known, mut names, mut misfit) = (Vec::new(), BTreeSet::new(), None);
+    let mut known = Vec::new();
+    let mut names = BTreeSet::new();
+    let mut misfit = None;
     for (index, args) in models.iter().enumerate() {
         let described = match before.iter().find(|entry| entry.options.source.model == args.source.model) {
             Some(entry) => Ok(Some((ModelEntry { options: args.clone(), ..entry.clone() }, Ok(())))),
             None => describe_in_time(before.is_empty().then_some(index), args),
         };
         let Some((mut model, fits)) = described.map_err(|error| args.blame(error))? else {
-            let (path, seconds) = (args.model.path().unwrap_or("".as_ref()).display(), OPEN_PATIENCE.as_secs());
+            let path = args.model.path().unwrap_or("".as_ref()).display();
+            let seconds = OPEN_PATIENCE.as_secs();
             let error = args.blame(anyhow!("--model {path}: its files have not responded for {seconds} s"));
             if !before.is_empty() || models.len() == 1 {
                 return Err(error);
@@ -103,7 +106,8 @@ fn describe(index: Option<usize>, args: &ServeOptions) -> Result<(ModelEntry, Re
 /// For the first model of a node. `files` need no weights.
 pub fn entry(args: &ServeOptions, files: &ModelFiles, images: Option<ImageLayout>) -> Result<ModelEntry> {
     let sizes = memory::sizes(args, files, images.as_ref())?;
-    let (own, packed) = (description::own_model(args, files)?, description::parts(args, files, images)?.pack()?);
+    let own = description::own_model(args, files)?;
+    let packed = description::parts(args, files, images)?.pack()?;
     let known = ResidenceModel {
         footprint: sizes.footprint,
         weight_bytes: sizes.weights,

@@ -87,9 +87,12 @@ pub fn sizes(args: &ServeOptions, files: &ModelFiles, images: Option<&ImageLayou
         let footprint = Footprint { bytes: weights + working, kind: Kind::Encoder };
         return Ok(ModelSizes { footprint, weights, fixed: footprint.bytes, ..ModelSizes::default() });
     }
-    let (engine, config) = (&args.engine, args.engine.with_kv_layout(&files.config));
-    let (share, is_gpu) = (Share::whole(&config), engine.device != DeviceName::Cpu);
-    let (source, kv) = (files.expected_weights()?, (engine.block_tokens, KvDtype::from(engine.kv_dtype)));
+    let engine = &args.engine;
+    let config = args.engine.with_kv_layout(&files.config);
+    let share = Share::whole(&config);
+    let is_gpu = engine.device != DeviceName::Cpu;
+    let source = files.expected_weights()?;
+    let kv = (engine.block_tokens, KvDtype::from(engine.kv_dtype));
     let schedule = engine.schedule(None, config.mixture.is_some());
     let planned = memory_plan::weight_bytes(&share, &*source, if is_gpu { engine.layers_on_host() } else { 0 });
     // The check of the options reports a draft model that cannot be opened, and the load a tower that cannot.

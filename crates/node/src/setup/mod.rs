@@ -41,7 +41,8 @@ pub(crate) fn check(options: &ServeOptions) -> Result<()> {
 
 /// Gives the node its keys, and its limits on the memory of requests.
 pub(crate) fn admission(options: &ServeOptions, mut node: Node) -> Result<Node> {
-    let (access, memory) = (&options.access, host::allocatable_memory().unwrap_or(0) / REQUEST_MEMORY_DIVISOR);
+    let access = &options.access;
+    let memory = host::allocatable_memory().unwrap_or(0) / REQUEST_MEMORY_DIVISOR;
     let separation = match (access.cache_per_api_key, access.share_cache_between_keys) {
         (true, _) => CacheSeparation::AllKeys,
         (_, true) => CacheSeparation::None,
@@ -74,14 +75,16 @@ pub(crate) fn with_only_weights(options: &ServeOptions) -> ServeOptions {
 
 /// The model and its companions, as far as they are on the Hub.
 pub(crate) fn downloads(options: &ServeOptions) -> Result<Vec<HubModel>> {
-    let (model, draft) = (options.converted_model(), options.engine.speculation.hub_draft());
+    let model = options.converted_model();
+    let draft = options.engine.speculation.hub_draft();
     let models = [model.hub_model()?, model.hub_assistant(), draft].into_iter().flatten();
     Ok(models.chain(options.updates.hub_modules()).collect())
 }
 
 /// Downloads the draft model and the adapters, which the load would otherwise do.
 pub(crate) fn download_companions(options: &ServeOptions) -> Result<()> {
-    let (draft, adapters) = (options.engine.speculation.hub_draft(), options.updates.hub_modules());
+    let draft = options.engine.speculation.hub_draft();
+    let adapters = options.updates.hub_modules();
     draft.iter().try_for_each(|draft| hub::locate(draft).map(drop)).context("--draft-model")?;
     adapters.iter().try_for_each(|adapter| hub::locate_adapter(adapter).map(drop)).context("--lora-modules")
 }

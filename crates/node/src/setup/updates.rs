@@ -72,8 +72,9 @@ pub fn config(args: &ServeOptions, files: &ModelFiles) -> Result<Option<UpdateCo
         return Ok(None);
     }
     let name = args.served_model_name.first().cloned();
-    let (config, overrides, params) =
-        (files.config.clone(), files.overrides.clone(), files.path.is_dir().then_some(files.params));
+    let config = files.config.clone();
+    let overrides = files.overrides.clone();
+    let params = files.path.is_dir().then_some(files.params);
     let checkpoint = || files.path.canonicalize().map(|path| Checkpoint { path, config, name, overrides, params });
     Ok(Some(UpdateConfig {
         adapters: adapter_limits(args).map(|limits| Arc::new(AdapterReader::new(files, limits))),

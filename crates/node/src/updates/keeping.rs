@@ -96,7 +96,8 @@ impl Keeping<'_> {
 
     /// The other nodes that know the model, in random order.
     fn peers(self) -> Vec<Peer> {
-        let (id, listings) = (self.id(), self.state.catalog.peers());
+        let id = self.id();
+        let listings = self.state.catalog.peers();
         let contents = self.state.member.directory.read();
         let peer = |(node, listing): (NodeId, Arc<ModelListing>)| {
             let kept = listing.models.iter().find(|model| model.id == id)?.kept.clone();
@@ -135,7 +136,8 @@ impl Keeping<'_> {
 
     /// Resolves once a new instance has applied all that its group and the nodes which keep its state know.
     pub(crate) async fn catch_up(self, updates: &Updates) {
-        let (group, nodes) = (updates.group(), self.ask_all(updates.group(), false).await);
+        let group = updates.group();
+        let nodes = self.ask_all(updates.group(), false).await;
         self.pull(Round::for_adapters(group, nodes)).await;
         // An instance adds its `--lora-modules` when it joins, unless it knows their names by then.
         self.restore(updates, |register| register.target().order.counter == 0).await;
@@ -161,7 +163,8 @@ impl Keeping<'_> {
 
     /// Resolves once another node has the copy of the node's latest instance, or none can be made to take it.
     pub(crate) async fn hand_over(self) {
-        let (state, host) = (self.state, &self.state.host);
+        let state = self.state;
+        let host = &self.state.host;
         host.observe_adapters(self.model);
         let Some(group) = host.group(self.model).filter(|_| !host.desired(self.model).0.is_empty()) else { return };
         let call = PeerCall::Collect(self.id(), group, state.member.directory.read().own.node());

@@ -68,7 +68,8 @@ pub struct TrainerSetup {
 impl TrainerSetup {
     /// `None` unless the instance takes updates.
     pub fn of(instance: &LoadedModel) -> Option<Self> {
-        let (UpdateApi { updates, ranks, dtype }, model) = (instance.updates.as_ref()?, &instance.description.settings);
+        let UpdateApi { updates, ranks, dtype } = instance.updates.as_ref()?;
+        let model = &instance.description.settings;
         Some(Self {
             ranks: *ranks,
             dtype,

@@ -171,9 +171,11 @@ impl Helper {
 
     /// Creates the sequence, with its leading cached blocks, if this instance can compute it.
     fn admit(&mut self, now: Duration, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
-        let (size, len) = (memory.pool.shape().block_tokens as usize, prompt.len());
+        let size = memory.pool.shape().block_tokens as usize;
+        let len = prompt.len();
         let is_valid = invitation.fingerprint == self.fingerprint && len == invitation.tokens as usize && len > 0;
-        let (blocks, groups) = (len.div_ceil(size), memory.mode.local_groups);
+        let blocks = len.div_ceil(size);
+        let groups = memory.mode.local_groups;
         // A debtor's queries would wait for each turn. The local groups may count on the blocks that write-back is using.
         if !is_valid
             || blocks > memory.pool.obtainable()
@@ -227,7 +229,8 @@ impl Helper {
     /// The device has finished a turn. Names the helper's share early, so that the runner finds it when it pins it.
     pub fn commit(&mut self, memory: &Memory) {
         let Some(Membership { sequence: s, assignment: Some(assignment), .. }) = &mut self.membership else { return };
-        let (share, end) = (assignment.plan.share(assignment.position), s.progress.scheduled() / s.block_tokens());
+        let share = assignment.plan.share(assignment.position);
+        let end = s.progress.scheduled() / s.block_tokens();
         name_copies(s, share.start.max(s.blocks.committed)..share.end.min(end), memory);
         s.blocks.committed = end;
         s.blocks.local.pass(end, &mut memory.pool.cache());
@@ -248,7 +251,8 @@ impl Helper {
         let Some(Membership { sequence, assignment, max_rows, .. }) = &self.membership else {
             return Outstanding::default();
         };
-        let (size, position) = (sequence.block_tokens(), sequence.progress.scheduled());
+        let size = sequence.block_tokens();
+        let position = sequence.progress.scheduled();
         let next_rows = |it: &Assignment| it.plan.chunk(it.position, position / size).map_or(1, |it| it.len()) * size;
         // A ring that has yet to start needs the same protection, or arriving requests break one after another.
         let prefill_rows = BACKLOG_CHUNKS * assignment.as_ref().map_or(*max_rows, next_rows) as u64;
@@ -262,7 +266,8 @@ impl Membership {
         if self.ended.is_some() {
             return false;
         }
-        let (s, size) = (&mut self.sequence, memory.pool.shape().block_tokens as usize);
+        let s = &mut self.sequence;
+        let size = memory.pool.shape().block_tokens as usize;
         match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.progress.scheduled() / size)) {
             Some(blocks) => {
                 self.deadline = None;

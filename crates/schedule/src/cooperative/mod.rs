@@ -60,7 +60,8 @@ pub struct Turn {
 impl Turn {
     /// The turn in which `s` computes its chunk, if the step in progress includes that.
     fn of(s: &Sequence, ring: RingId, predecessor: InstanceId) -> Option<Self> {
-        let (tokens, size) = (s.progress.turn.as_ref().filter(|_| s.progress.is_in_step())?, s.block_tokens());
+        let tokens = s.progress.turn.as_ref().filter(|_| s.progress.is_in_step())?;
+        let size = s.block_tokens();
         let chunk = tokens.start / size..tokens.end / size;
         let blocks = s.blocks.full.local_blocks().take(chunk.end).collect();
         let mut groups = vec![TurnBlocks { first: 0, blocks, receive: s.progress.scheduled() / size..chunk.start }];

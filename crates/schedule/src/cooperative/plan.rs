@@ -50,7 +50,8 @@ impl Sizing {
 impl RingPlan {
     /// Covers `blocks`, except for fewer than `members` at the end.
     pub fn new(members: usize, blocks: Range<usize>, sizing: &Sizing) -> Self {
-        let (mut rounds, mut at) = (Vec::new(), blocks.start);
+        let mut rounds = Vec::new();
+        let mut at = blocks.start;
         while let size @ 1.. = sizing.chunk_blocks(at).min(blocks.end.saturating_sub(at) / members) {
             rounds.push(size as u32);
             at += size * members;

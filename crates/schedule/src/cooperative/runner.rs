@@ -123,7 +123,8 @@ fn state_checkpoint(s: &Sequence) -> Option<usize> {
 /// The leading blocks of `s` that a ring may cover. It ends before the next image, whose embeddings only the runner has,
 /// and at a checkpoint that it cannot pass. Another ring continues afterwards.
 fn coverable_blocks(s: &Sequence) -> usize {
-    let (passed, size) = (passed_images(s).len(), s.block_tokens());
+    let passed = passed_images(s).len();
+    let size = s.block_tokens();
     let text_end = s.images.spans().get(passed).map_or(s.tokens.len() - 1, |image| image.tokens.start);
     let after = state_checkpoint(s).unwrap_or(s.progress.scheduled() / size);
     let checkpoint = s.blocks.local.next_checkpoint(after).unwrap_or(usize::MAX);
@@ -132,7 +133,9 @@ fn coverable_blocks(s: &Sequence) -> usize {
 
 impl RingCoordinator {
     pub fn new(config: SchedulerConfig, fingerprint: &[u8]) -> Self {
-        let (fingerprint, next_search, declined) = (fingerprint.to_vec(), Duration::ZERO, BTreeMap::new());
+        let fingerprint = fingerprint.to_vec();
+        let next_search = Duration::ZERO;
+        let declined = BTreeMap::new();
         Self { config, fingerprint, ring: None, serial: 0, next_search, failures: 0, former: None, declined }
     }
 
@@ -199,7 +202,9 @@ impl RingCoordinator {
                     s.resume();
                 }
             }
-            let (seq, spare, count) = (ring.seq, memory.available(admitted), admitted.len());
+            let seq = ring.seq;
+            let spare = memory.available(admitted);
+            let count = admitted.len();
             let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory).is_none();
             match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
@@ -236,7 +241,8 @@ impl RingCoordinator {
         if replies.contains(&None) && now < *deadline || ring.failed {
             return;
         }
-        let (block_tokens, mut max_rows) = (s.block_tokens(), limits.rows);
+        let block_tokens = s.block_tokens();
+        let mut max_rows = limits.rows;
         for (helper, reply) in std::mem::take(&mut ring.team.helpers).into_iter().zip(replies) {
             if let Some(rows) = reply.filter(|rows| *rows >= block_tokens) {
                 ring.team.helpers.push(helper);
@@ -252,7 +258,8 @@ impl RingCoordinator {
         };
         let sizing = Sizing { row_ns: ring.team.row_ns, pair_ns: ring.team.pair_ns, turn_time, max_rows, block_tokens };
         // The runner's first turn only completes a block. Its purpose is to provide the prefix.
-        let (start, helpers) = (s.progress.scheduled() / block_tokens + 1, &ring.team.helpers);
+        let start = s.progress.scheduled() / block_tokens + 1;
+        let helpers = &ring.team.helpers;
         let end = if helpers.is_empty() { start } else { ring.blocks };
         let mut plan = match state_checkpoint(s).filter(|stop| *stop <= end) {
             Some(stop) => RingPlan::with_stop(helpers.len() + 1, start..end, stop, &sizing),
@@ -357,7 +364,8 @@ impl RingCoordinator {
         prompts.sort_by_key(|s| s.remaining());
         self.next_search = now + SEARCH_INTERVAL;
         self.declined.retain(|_, until| now < *until);
-        let (avoid, former) = (self.declined.keys().copied().collect::<Vec<_>>(), self.former.take());
+        let avoid = self.declined.keys().copied().collect::<Vec<_>>();
+        let former = self.former.take();
         for s in prompts {
             let former = former.as_ref().filter(|former| former.seq == s.id);
             let is_sequel = former.is_some_and(|former| former.ended_as_planned);
@@ -388,9 +396,12 @@ impl RingCoordinator {
         memory.actions.push(Action::Ring(RingAction::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
-            let (fingerprint, tokens, computed) =
-                (self.fingerprint.clone(), prompt.len() as u32, s.progress.scheduled() as u32);
-            let (salt, variant, images) = (s.params.salt, s.params.variant, passed_images(s).to_vec());
+            let fingerprint = self.fingerprint.clone();
+            let tokens = prompt.len() as u32;
+            let computed = s.progress.scheduled() as u32;
+            let salt = s.params.salt;
+            let variant = s.params.variant;
+            let images = passed_images(s).to_vec();
             let prompt_logprobs = s.params.prompt_logprobs.filter(|_| s.scores_next());
             let invitation =
                 Invitation { candidate, fingerprint, salt, variant, tokens, computed, images, prompt_logprobs };

@@ -157,7 +157,8 @@ fn a_helper_declines_what_it_cannot_compute() {
 #[test]
 fn a_helper_declines_until_write_back_has_saved_what_it_would_evict() {
     let (mut rig, _) = Rig::invited(invitation(), 10, false);
-    let (pool, mut chain) = (rig.memory.pool.clone(), Chain::new(BlockHash::root(b"model", Salt::NONE), 16));
+    let pool = rig.memory.pool.clone();
+    let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 16);
     chain.extend(&[1; 160]);
     for &name in chain.names() {
         let mut cache = pool.cache();
@@ -209,7 +210,8 @@ impl Locator for OneHelper {
     }
 
     fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
-        let (runner, helpers) = (RING.runner, vec![InstanceId(8)]);
+        let runner = RING.runner;
+        let helpers = vec![InstanceId(8)];
         let team = Team { runner, helpers, row_ns: 1.0, pair_ns: 0.0, shares_decode: false };
         (query.avoid.is_empty() && !query.is_running).then_some(team)
     }

@@ -26,7 +26,8 @@ impl World {
     /// Samples from the rows of an item with a proposal. Returns true if its sequence has ended.
     pub(super) fn verify(&mut self, item: &BatchItem) -> bool {
         let s = self.scheduler.get(item.seq).unwrap();
-        let (mut tokens, limit) = (s.tokens.to_vec(), s.params.limit);
+        let mut tokens = s.tokens.to_vec();
+        let limit = s.params.limit;
         assert!(tokens.len() == item.end() && item.logits.len() == item.rows.len());
         tokens.push(answer(&tokens));
         let accepted = item.proposal.iter().take_while(|&proposed| {

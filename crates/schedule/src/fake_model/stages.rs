@@ -90,7 +90,8 @@ impl Stages {
     fn start(&mut self, rate: f64) -> bool {
         self.world.direct_at_random();
         self.world.bring_home();
-        let (mut moves, mut batch) = (Vec::new(), Batch::default());
+        let mut moves = Vec::new();
+        let mut batch = Batch::default();
         self.world.scheduler.poll_spills(&mut moves);
         moves.iter().for_each(|spill| self.world.write(spill));
         self.lose_at_random(rate / 4.0);
@@ -181,7 +182,8 @@ impl Stages {
 
     /// Reads the named blocks, as write-back and peers may, and overwrites the free ones, as debtors may.
     fn observe_pool(&mut self) {
-        let (pool, memory) = (&self.world.pool, &mut self.world.local);
+        let pool = &self.world.pool;
+        let memory = &mut self.world.local;
         let mut cache = pool.cache();
         for index in 0..pool.blocks() {
             let block = current(pool, index);
@@ -218,13 +220,14 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
         world.scheduler = world.scheduler.with_mode(mode);
     }
     let mut stages = Stages::new(world, chance.random_range(2..6));
-    let (rate, count) = ([0.0, 0.02, 0.1][chance.random_range(0..3)], chance.random_range(1..14));
+    let rate = [0.0, 0.02, 0.1][chance.random_range(0..3)];
+    let count = chance.random_range(1..14);
     let mut whole = BTreeMap::new();
     for id in 1..=count {
         let longest = [100, 600][chance.random_range(0..2)];
         let prompt = World::prompt(if chance.random_bool(0.4) { 0 } else { id }, chance.random_range(1..longest));
-        let (limit, prompt_logprobs) =
-            (prompt.len() + chance.random_range(1..60), chance.random_bool(0.1).then_some(0));
+        let limit = prompt.len() + chance.random_range(1..60);
+        let prompt_logprobs = chance.random_bool(0.1).then_some(0);
         let flow = Flow { priority: -chance.random_range(0..=id as i64 / 9), ..Flow::default() };
         whole.insert(id, limit.div_ceil(SIZE) + 1);
         stages.world.scheduler.add(NewSequence {

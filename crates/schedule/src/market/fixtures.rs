@@ -49,6 +49,7 @@ pub fn held(request: u64, local: u32, remote: &[(u64, u32)]) -> Held {
 }
 
 pub fn demand(running: Vec<Held>, queue: &[u32], free: usize) -> Demand {
-    let (queue, waiting) = (queue.to_vec(), queue.len());
+    let waiting = queue.len();
+    let queue = queue.to_vec();
     Demand { running, queue, waiting, free, growth: 0, steps: 384.0, prefill_ratio: 0.0, move_blocks: 16, stages: 1 }
 }

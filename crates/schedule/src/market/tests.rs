@@ -49,7 +49,8 @@ fn the_requests_of_the_creditor_count_too() {
 
 #[test]
 fn a_prompt_pays_for_its_prefill_at_the_creditor() {
-    let (demand, fast) = (demand(vec![held(1, 2000, &[])], &[1000], 500), offer(LENDER, 20_000, 1.0));
+    let demand = demand(vec![held(1, 2000, &[])], &[1000], 500);
+    let fast = offer(LENDER, 20_000, 1.0);
     let pays = |offer| Forecast::new(&market([offer]), &demand).prompt_loan(500, 16_000, 4096).unwrap().gain > 0.0;
     assert!(pays(fast));
     assert!(!pays(Offer { rates: Rates { pair_ns: 100.0 * OWN.pair_ns, ..fast.rates }, ..fast }));

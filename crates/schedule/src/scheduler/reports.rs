@@ -63,7 +63,8 @@ impl Scheduler {
         let mut total = self.helper.outstanding();
         let begun = self.admitted.iter().chain(self.queue.following().map(|(s, _)| s));
         for s in begun.filter(|s| !s.is_background()).chain(self.queue.waiting.interactive()) {
-            let (len, queued) = (s.tokens.len() as u64, s.state() == State::Queued);
+            let len = s.tokens.len() as u64;
+            let queued = s.state() == State::Queued;
             let rows = s.uncached() as u64;
             if !s.is_decoding() {
                 total.prefill_rows += rows;
@@ -76,7 +77,8 @@ impl Scheduler {
 
     /// The input of the migration planner. Blocks that must not leave are not listed as local.
     pub fn demand(&self) -> Demand {
-        let (memory, mut demand) = (&self.memory, pricing::demand(None, &self.queue, &self.admitted, &self.memory));
+        let memory = &self.memory;
+        let mut demand = pricing::demand(None, &self.queue, &self.admitted, &self.memory);
         let stays = memory.mode.batch_invariant || memory.mode.local_only || memory.cluster.rival.is_some();
         demand.running.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
         demand

@@ -149,7 +149,8 @@ impl ChatFormatter {
         end: Option<&Finish>,
         events: &mut Events,
     ) {
-        let (generated, is_first) = (self.details.take_generated(index, Nulls::ABSENT), delta.role.is_some());
+        let generated = self.details.take_generated(index, Nulls::ABSENT);
+        let is_first = delta.role.is_some();
         let choice = ChunkChoice {
             index,
             delta,

@@ -132,7 +132,8 @@ impl CompletionFormatter {
         scores: Option<&'a [TokenLogprobs]>,
         tokens: &'a [OutputToken],
     ) -> Option<impl Serialize + 'a> {
-        let (count, echoed) = (self.logprobs?, self.echoed.get(choice / self.n));
+        let count = self.logprobs?;
+        let echoed = self.echoed.get(choice / self.n);
         let base = echoed.map_or(0, |(_, characters)| *characters);
         // Each token with its offset and its logprobs. The first of a prompt has no context, so it has no logprobs.
         let all = move || {

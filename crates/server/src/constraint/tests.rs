@@ -79,7 +79,8 @@ fn invalid_constraints_name_their_field() {
 
 #[test]
 fn errors_of_a_grammar_name_its_field_and_quote_little() {
-    let (text, long) = (toy_text(), "x".repeat(9000));
+    let text = toy_text();
+    let long = "x".repeat(9000);
     for (field, value, expected) in [
         ("grammar", json!(format!("root ::= {long}")), "undefined rule"),
         ("regex", json!(format!("{long}(")), "unclosed group"),

@@ -46,7 +46,8 @@ fn calls(message: &mut Value) -> impl Iterator<Item = &mut Value> {
 
 /// Kimi's template shows a call's ID instead of the tool's name, and the model imitates the IDs that it sees.
 pub(super) fn use_kimi_ids(messages: &mut [Value]) {
-    let (mut renamed, mut count) = (HashMap::new(), 0);
+    let mut renamed = HashMap::new();
+    let mut count = 0;
     for message in messages {
         for call in calls(message) {
             let id = kimi_id(call["function"]["name"].as_str().unwrap_or_default(), count);

@@ -37,7 +37,8 @@ pub(crate) fn with_images(
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
         Value::Array(parts) => {
-            let (mut text, mut follows_text) = (String::new(), false);
+            let mut text = String::new();
+            let mut follows_text = false;
             for one in parts.iter().filter_map(in_usual_form) {
                 let one = &*one;
                 let is_image = images.takes_images && one["type"].as_str().and_then(medium) == Some("image");

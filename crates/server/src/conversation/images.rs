@@ -70,7 +70,8 @@ impl ImageReader {
 
     /// Returns the image's tokens.
     fn check(&self, layout: &ImageLayout, file: &ImageFile) -> ModelResult<usize> {
-        let (pixels, most) = (file.size().area(), self.decoding_bytes / file.decoding_bytes_per_pixel());
+        let pixels = file.size().area();
+        let most = self.decoding_bytes / file.decoding_bytes_per_pixel();
         if pixels > most {
             return Err(ModelError::Image(format!(
                 "it has {pixels} pixels, and this node has memory to decode {most}"
@@ -152,7 +153,9 @@ impl Attachments {
         if model.own.is_some() {
             return self.read(&state.images, layout, reservation, salt).await;
         }
-        let (before, count, site) = (reservation.bytes(), self.images.len(), &model.target.site);
+        let before = reservation.bytes();
+        let count = self.images.len();
+        let site = &model.target.site;
         let urls = self.images.iter().filter(|image| matches!(image.source, ImageSource::Url(_))).count();
         reservation.grow(before + MAX_IMAGE_BYTES.min(urls * MAX_FILE_BYTES)).await?;
         let nodes = model.peers(state, |other| other.id == site.id && other.outline.takes_images);
@@ -184,10 +187,14 @@ impl Attachments {
         reservation: &Arc<Reservation>,
         salt: Salt,
     ) -> Result<Vec<Option<ImageFile>>, ApiError> {
-        let (mut deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
+        let mut deadline = Instant::now() + FETCH_TIME;
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        let mut tokens = 0;
         let is_over = |bytes, tokens| bytes > MAX_IMAGE_BYTES || tokens > MAX_IMAGE_TOKENS;
         // The index, the tokens and the file of each image that is left out if it is damaged.
-        let (mut unverified, count) = (Vec::new(), self.images.len());
+        let mut unverified = Vec::new();
+        let count = self.images.len();
         for Attachment { field, media, source } in self.images {
             let checked = source.read(input, reservation, &mut deadline).await?.and_then(|mut file| {
                 file.options = self.options;
@@ -254,7 +261,9 @@ impl ImageSource {
                 )));
             }
         };
-        let (fetch, until, before) = (input.fetch.clone(), *deadline, reservation.bytes());
+        let fetch = input.fetch.clone();
+        let until = *deadline;
+        let before = reservation.bytes();
         let (source, size) = match read_before(until, move || {
             fetch(&url, until).map_err(|error| ModelError::Image(format!("{error:#}")))
         })
@@ -264,12 +273,14 @@ impl ImageSource {
             Err(error) => return Ok(Err(error)),
         };
         // One more byte shows that a file is too large. For a moment, it is in memory twice.
-        let (most, asked) = (size.unwrap_or(u64::MAX).min(MAX_FILE_BYTES as u64) as usize + 1, Instant::now());
+        let most = size.unwrap_or(u64::MAX).min(MAX_FILE_BYTES as u64) as usize + 1;
+        let asked = Instant::now();
         reservation.grow(before + 2 * most).await?;
         *deadline += asked.elapsed();
         let held = reservation.clone();
         let read = move || {
-            let (_held, mut bytes) = (held, Vec::with_capacity(size.map_or(0, |_| most)));
+            let _held = held;
+            let mut bytes = Vec::with_capacity(size.map_or(0, |_| most));
             let read = source.take(most as u64).read_to_end(&mut bytes);
             read.map_err(|error| ModelError::Image(format!("reading it failed: {error}")))
                 .and_then(|_| ImageFile::new(&bytes))

@@ -38,7 +38,9 @@ pub(super) fn normalize(
     let finished = &messages[..messages.len() - usize::from(is_continued)];
     let last_of = |role: &str| finished.iter().rposition(|message| message.value["role"] == role);
     // No image would do for a model that reads only text, so its user gets past one by sending another message.
-    let (answered, newest, takes_images) = (last_of("assistant"), last_of("user"), images.takes_images);
+    let answered = last_of("assistant");
+    let newest = last_of("user");
+    let takes_images = images.takes_images;
     let one = |(index, given): (usize, &GivenMessage<'_>)| {
         let is_of_user = given.value["role"] == "user";
         let is_current = Some(index) > answered && is_of_user && (takes_images || Some(index) == newest);

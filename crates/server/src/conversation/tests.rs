@@ -134,7 +134,8 @@ fn any_arguments_of_an_earlier_call_become_an_object() {
 fn a_later_system_message_reaches_the_model_in_its_place() {
     let [s1, s2, s3] = ["s1", "s2", "s3"].map(|text| say("developer", text));
     let messages = [s1, s2, say("user", "u1"), say("system", "late"), say("assistant", "a"), s3, say("user", "u2")];
-    let (late, s3) = ("<system>\nlate\n</system>", "<system>\ns3\n</system>");
+    let late = "<system>\nlate\n</system>";
+    let s3 = "<system>\ns3\n</system>";
     for (template, expected) in [
         (PLAIN, "[system]s1[system]s2[user]u1[system]late[assistant]a[system]s3[user]u2".to_owned()),
         (ONE_CALL, format!("[system]s1\n\ns2[user]u1\n\n{late}[assistant]a[user]{s3}[user]u2")),

@@ -48,7 +48,8 @@ impl VerifiedImages {
         if let Some(result) = known() {
             return Ok(result);
         }
-        let (turn, file) = (self.memory.clone().acquire_many_owned(file.decoding_share() as u32).await, file.clone());
+        let turn = self.memory.clone().acquire_many_owned(file.decoding_share() as u32).await;
+        let file = file.clone();
         if let Some(result) = known() {
             return Ok(result);
         }

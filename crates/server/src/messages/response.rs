@@ -78,7 +78,8 @@ impl MessagesFormatter {
     }
 
     fn parts(&mut self, parts: Vec<Part>, end: bool, events: &mut Events) {
-        let (ids, format) = (&mut self.ids, self.parser_config.call_format);
+        let ids = &mut self.ids;
+        let format = self.parser_config.call_format;
         let mut on_change = |change: BlockChange, index: usize, block: &ContentBlock| {
             let event = match change {
                 BlockChange::Start => {

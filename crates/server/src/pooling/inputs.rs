@@ -39,7 +39,8 @@ pub(crate) async fn read(fields: Fields, model: &Arc<Model>, work: &TokenizedReq
     check_count(field, conversations.len())?;
     let conversations = fields.aside(|| read_conversations(&fields, field, conversations, model))?;
     drop(fields);
-    let (text, _waiting) = (model.text.clone(), tokenizing.checkpoint.guard());
+    let text = model.text.clone();
+    let _waiting = tokenizing.checkpoint.guard();
     for_client(move |checkpoint| {
         let tokens = |conversation: Conversation| {
             checkpoint.pass()?;

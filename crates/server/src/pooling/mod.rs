@@ -90,7 +90,8 @@ impl Summary {
         bytes: usize,
         write: impl FnOnce(&Self, &mut ReplySink) -> io::Result<()> + Send + 'static,
     ) -> Result<Response, ApiError> {
-        let (provenances, reservation) = (self.provenances.clone(), self.reservation.clone());
+        let provenances = self.provenances.clone();
+        let reservation = self.reservation.clone();
         Ok(reply::label(&provenances, reply::respond(bytes, reservation, move |sink| write(&self, sink))?))
     }
 }
@@ -118,7 +119,8 @@ pub(crate) async fn compute(
     inputs: Vec<Input>,
     kept_bytes: usize,
 ) -> Result<Pooled, ApiError> {
-    let (width, tokens): (_, usize) = (model.hidden, inputs.iter().map(|input| input.tokens.len()).sum());
+    let width = model.hidden;
+    let tokens: usize = inputs.iter().map(|input| input.tokens.len()).sum();
     model.record.charge(tokens)?;
     // The tokens are here and in the engine, and the vectors in their choices and in `values`.
     let reservation = state.budget_for(model.record.is_background()).open();
@@ -128,7 +130,9 @@ pub(crate) async fn compute(
     let max_inputs = model.pooler.is_encoder.then_some(MAX_ELEMENTS / width);
     let mut packs = aside(tokens, || pack(&work, inputs, max_inputs)).into_iter();
     let window = if model.pooler.is_encoder { usize::MAX } else { WINDOW };
-    let (mut running, mut pin, mut version) = (VecDeque::new(), None, None);
+    let mut running = VecDeque::new();
+    let mut pin = None;
+    let mut version = None;
     loop {
         if running.len() <= window / 2 && packs.len() > 0 {
             let choices = Vec::from_iter(packs.by_ref().take(window - running.len()).map(|work| (work, 0)));

@@ -143,9 +143,12 @@ impl Tokenizing {
         let cores = CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS));
         let share = sources.len().div_ceil((bytes / MIN_BYTES_PER_THREAD).clamp(1, *cores));
         let _waiting = self.checkpoint.guard();
-        let (tokenizing, mut sources, mut parts) = (Arc::new(self), sources.into_iter(), Vec::new());
+        let tokenizing = Arc::new(self);
+        let mut sources = sources.into_iter();
+        let mut parts = Vec::new();
         while sources.len() > 0 {
-            let (tokenizing, part) = (tokenizing.clone(), sources.by_ref().take(share).collect());
+            let tokenizing = tokenizing.clone();
+            let part = sources.by_ref().take(share).collect();
             parts.push(for_client(move |_| tokenizing.each(part)));
         }
         Ok(try_join_all(parts).await?.into_iter().flatten().collect())
@@ -236,10 +239,12 @@ impl Tokenizing {
             return self.enclosed(self.fitted(texts, added, render)?);
         }
         if self.pairs == PairFormat::Concatenated {
-            let (query, document) = (self.shortened(query, query_limit)?, self.shortened(document, document_limit)?);
+            let query = self.shortened(query, query_limit)?;
+            let document = self.shortened(document, document_limit)?;
             return self.enclosed(self.bare(&(query + &document), None)?);
         }
-        let (query, mut document) = (self.bare(query, query_limit)?, self.bare(document, document_limit)?);
+        let query = self.bare(query, query_limit)?;
+        let mut document = self.bare(document, document_limit)?;
         let added = if self.add_special { self.tokenizer()?.added_tokens(true) } else { 0 };
         // With an explicit side, the pair is cut as a whole. Otherwise its longer text is.
         let keep = self.keep.filter(|keep| self.side.is_none() && *keep > added);

@@ -80,7 +80,10 @@ impl ResponseStores {
     /// The input and output items of a response and of all before it, oldest first, and the node that has the response.
     /// It stops once they have more than `max_bytes`.
     pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<StoredJson>, Option<NodeId>), ApiError> {
-        let (mut all, mut holder, mut next, mut room) = (Vec::new(), None, Some(id.to_owned()), Some(max_bytes));
+        let mut all = Vec::new();
+        let mut holder = None;
+        let mut next = Some(id.to_owned());
+        let mut room = Some(max_bytes);
         while let (Some(current), Some(max_bytes)) = (next.take(), room) {
             let call = StoreCall::History { id: current.clone(), max_bytes };
             let Some((node, StoreReply::History { items, previous })) = self.find(&current, call).await? else {

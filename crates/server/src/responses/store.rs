@@ -118,7 +118,9 @@ impl Contents {
 
     /// Marks a response and its ancestors as used. The oldest comes last, so no entry is evicted before its successors.
     fn touch(&mut self, id: &str) {
-        let (mut next, began, now) = (Some(id.to_owned()), self.clock, Instant::now());
+        let mut next = Some(id.to_owned());
+        let began = self.clock;
+        let now = Instant::now();
         // Another node could send entries that name each other.
         while let Some(id) = next.take()
             && let Some(slot) = self.entries.get_mut(&id).filter(|slot| slot.used.0 <= began)
@@ -138,7 +140,9 @@ impl Contents {
     }
 
     fn history(&mut self, id: &str, max_bytes: usize, tenant: u64) -> Option<StoreReply> {
-        let (mut items, mut bytes, mut next) = (Vec::new(), 0, Some(id));
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(id);
         self.get(id, tenant)?;
         for _ in 0..self.entries.len() {
             let Some(Slot { entry, .. }) = next.and_then(|id| self.get(id, tenant)).filter(|_| bytes <= max_bytes)

@@ -157,7 +157,8 @@ impl UpdatedModel {
         &self,
         operation: impl FnOnce(&UpdateApi) -> Result<T, UpdateError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (admitted, entered) = (self.state.admit_update()?, self.enter().await?);
+        let admitted = self.state.admit_update()?;
+        let entered = self.enter().await?;
         blocking(move || {
             let _admitted = admitted;
             Ok(operation(entered.api())?)

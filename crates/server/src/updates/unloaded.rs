@@ -21,7 +21,8 @@ impl UpdatedModel {
 
     /// The rows of the group's instances at other nodes.
     pub fn other_instances<T>(&self, read: impl Fn(&Row) -> T) -> Vec<T> {
-        let (group, contents) = (self.state.host.group(self.index), self.state.member.directory.read());
+        let group = self.state.host.group(self.index);
+        let contents = self.state.member.directory.read();
         let is_other = |row: &&Row| row.instance != contents.own;
         let is_member = |row: &&Row| row.profile.updates.as_ref().is_some_and(|it| Some(it.id) == group);
         contents.ledger.rows().filter(is_other).filter(is_member).map(read).collect()
@@ -29,7 +30,9 @@ impl UpdatedModel {
 
     /// Changes an entry that no instance can fail to apply. Returns when all that are awake have applied it.
     pub async fn set_while_asleep(&self, key: Key, value: impl FnOnce(&State) -> Value) -> Result<(), ApiError> {
-        let (state, _admitted, started) = (&self.state, self.state.admit()?, Instant::now());
+        let state = &self.state;
+        let _admitted = self.state.admit()?;
+        let started = Instant::now();
         let group =
             state.host.group(self.index).ok_or_else(|| ApiError::not_ready("the model has never been loaded"))?;
         self.keeping().ask_all(group, true).await;

@@ -123,10 +123,13 @@ impl CostModel {
         /// The elements of the eight query heads that a rank projects to the residual stream.
         const OWN_HEADS: f64 = 8.0 * 128.0;
         let h200 = Self::preset("h200").expect("a preset");
-        let (ranks, link_ns, flop_ns) = (f64::from(token_ranks), 1e9 / h200.host_link_bytes_s, 1e9 / 550e12);
+        let ranks = f64::from(token_ranks);
+        let link_ns = 1e9 / h200.host_link_bytes_s;
+        let flop_ns = 1e9 / 550e12;
         // Ranks that divide tokens also project each other's queries.
         let copied = LAYERS * HIDDEN * OWN_HEADS * (ranks - 1.0);
-        let (weights, active) = (59.0e9 + 2.0 * copied, 21.6e9 / 8.0 + copied);
+        let weights = 59.0e9 + 2.0 * copied;
+        let active = 21.6e9 / 8.0 + copied;
         // An all-gather and a reduce-scatter, with a kernel before, between and after them.
         let merge_ns = if token_ranks > 1 { 2.0 * ALL_REDUCE_NS + 3.0 * LAUNCH_NS } else { 0.0 };
         let sent = 2.0 * 2.0 * HIDDEN * (1.0 + 1.0 / 8.0) + (ranks - 1.0) * (2.0 * OWN_HEADS + 4.0 * 8.0 * ranks);

@@ -47,7 +47,8 @@ impl Worker {
         computed: &mut Computed,
     ) {
         let batch = &iteration.batch;
-        let (item, seq) = (&batch.items[index], &batch.seqs[index]);
+        let item = &batch.items[index];
+        let seq = &batch.seqs[index];
         let start = item.position + (rows.start - item.rows.start);
         let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
         // Exclude the positions that this step has yet to write.
@@ -70,7 +71,8 @@ impl Worker {
         let rows = rows.start as usize..rows.end as usize;
         let sampled = |&token: &u32| if token & CHOSEN == 0 { token } else { self.sampled[(token ^ CHOSEN) as usize] };
         let tokens = Vec::from_iter(batch.tokens[rows.clone()].iter().map(sampled));
-        let (mut tokens, first_sampled) = (tokens.into_iter().zip(rows.clone()), item.end() as u32 - 1);
+        let mut tokens = tokens.into_iter().zip(rows.clone());
+        let first_sampled = item.end() as u32 - 1;
         let logit_rows = &batch.logit_rows[item.logits.start as usize..item.logits.end as usize];
         let logit_rows = if self.setup.features.scores_prompts { logit_rows } else { &[] };
         let mut values = Vec::new();

@@ -67,7 +67,8 @@ impl Worker {
             }
         }
         (progress.started_layers, progress.busy_until) = (progress.started_layers + 1, now + progress.layer_time);
-        let (layers, end) = (progress.started_layers, progress.busy_until);
+        let layers = progress.started_layers;
+        let end = progress.busy_until;
         if let Some(index) = batch.items.iter().position(|item| item.seq == turn.seq).filter(|_| layers == 1) {
             let computed = self.compute(iteration, index);
             // The step's end computes the rows again, unless they have overwritten the state that they started from.

@@ -27,7 +27,8 @@ impl Inputs {
         (setup, clients): (&Setup, &Clients),
         actions: &mut Vec<SimAction>,
     ) -> Vec<Event<'static>> {
-        let (mut events, earlier) = (Vec::new(), std::mem::take(&mut self.encoding));
+        let mut events = Vec::new();
+        let earlier = std::mem::take(&mut self.encoding);
         for s in scheduler.admitted().iter().filter(|_| setup.features.images.is_some()) {
             let Some(image) = s.next_image(setup.schedule.chunk_rows).filter(|image| s.images.ready() != Some(*image))
             else {

@@ -68,8 +68,11 @@ impl Instance {
 
     /// `output` has the tokens that earlier runners have generated.
     pub fn submit(&mut self, now: Duration, index: usize, output: Vec<u32>, job: &Job) -> SeqId {
-        let (seq, want, request) = (self.next_seq, job.output as usize, index as u64);
-        let (prompt, generated) = (job.tokens(request), output.len());
+        let seq = self.next_seq;
+        let want = job.output as usize;
+        let request = index as u64;
+        let prompt = job.tokens(request);
+        let generated = output.len();
         let flow = Flow {
             tenant: crate::workload::tier(job),
             request,
@@ -104,7 +107,8 @@ impl Instance {
             salt,
             flow,
         });
-        let (tenant, prompt) = (job.tenant, job.prompt as usize);
+        let tenant = job.tenant;
+        let prompt = job.prompt as usize;
         let running =
             Running { request: index, tenant, prompt, generated, want, has_started: false, furthest: 0, scores };
         self.worker.clients.0.insert(seq, running);

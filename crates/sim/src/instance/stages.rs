@@ -75,7 +75,8 @@ impl Stages {
         table: &RBlockTable,
     ) -> InFlight {
         let hop = |rows| Duration::from_nanos(cost.hop_ns(rows) as u64);
-        let (mut leaves, mut returns) = (vec![time.end], time.end);
+        let mut leaves = vec![time.end];
+        let mut returns = time.end;
         for stage in 1..cost.stages as usize {
             let free = self.busy_until.get(stage).copied().unwrap_or_default();
             returns = free.max(returns + hop(batch.tokens.len())) + (time.end - time.start);

@@ -114,7 +114,8 @@ impl Executor for Worker {
         iteration.scheduler.handle(Event::BusyNeighbor(self.device.steps.get() != self.device_steps));
         let waiters = self.watchdog.poll(self.now(), &iteration.scheduler);
         self.actions.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(SimAction::Stuck));
-        let (now, Self { inputs, setup, clients, actions, .. }) = (self.debtor.now, self);
+        let now = self.debtor.now;
+        let Self { inputs, setup, clients, actions, .. } = self;
         let events = inputs.prepare(now, &iteration.scheduler, (setup, clients), actions);
         events.into_iter().for_each(|event| iteration.scheduler.handle(event));
         Ok(())
@@ -147,7 +148,8 @@ impl Executor for Worker {
 
     fn submit(&mut self, iteration: &mut Iteration) {
         self.set_lane_timer(false);
-        let (now, batch) = (self.now(), &iteration.batch);
+        let now = self.now();
+        let batch = &iteration.batch;
         self.clients.start(batch.main_sequences(self.setup.cost.block_tokens as usize), &mut self.actions);
         self.debtor.send_queries(batch.halves.is_some());
         let cost = &self.setup.cost;
@@ -216,7 +218,8 @@ impl Executor for Worker {
 
     fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<InFlight>, StepError> {
         let Step { begun, computed, .. } = self.step.take().expect("a step was submitted");
-        let (cost, table) = (&self.setup.cost, self.tiers.main.table());
+        let cost = &self.setup.cost;
+        let table = self.tiers.main.table();
         let ticket = self.stages.enter(begun..self.now(), &iteration.batch, computed, cost, table);
         self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
         // The host reads the logits of a prompt, and samples from them too.
@@ -334,7 +337,8 @@ impl Worker {
     /// Tells the scheduler how long its step `took`. Without prefill rows, it would have taken `decode_ns`.
     fn report_time(&mut self, took: Duration, decode_ns: f64, iteration: &mut Iteration) {
         let batch = &iteration.batch;
-        let (prompts, took_ns) = (batch.prompt_work(), took.as_nanos() as f64);
+        let prompts = batch.prompt_work();
+        let took_ns = took.as_nanos() as f64;
         iteration.scheduler.handle(Event::StepTimed { prompts, took_ns, decode_ns });
         if prompts.rows > 0.0 {
             return;

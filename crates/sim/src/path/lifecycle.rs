@@ -121,7 +121,8 @@ fn own_row(instance: &Instance) -> &Row {
 impl Lifecycle {
     /// A node that does not swap has its instance already.
     pub(super) fn new(now: Duration, config: &Config, slot: Slot) -> Self {
-        let (paths, is_fixed) = (&config.paths, !config.paths.swaps(slot));
+        let paths = &config.paths;
+        let is_fixed = !config.paths.swaps(slot);
         let (names, groups) = if is_fixed { (1, None) } else { (paths.names, paths.groups.as_ref()) };
         let listed = |name: usize| {
             let footprint = groups.map(|groups| groups.models[name].footprint()).unwrap_or_default();
@@ -263,13 +264,17 @@ impl Lifecycle {
 
     /// Returns true if the work has reached its next stage.
     fn advance(&mut self, cx: &mut Context<'_>, activity: &NodeActivity) -> bool {
-        let (now, paths, fault) = (cx.now, &cx.config.paths, self.load_fault(cx.now));
+        let now = cx.now;
+        let paths = &cx.config.paths;
+        let fault = self.load_fault(cx.now);
         let deadline = self.drain.map_or(self.idle_since, |(since, _)| since) + DRAIN_LIMIT;
         let is_cut_off = self.drain.is_some_and(|(since, _)| now >= since + DRAIN_LIMIT.mul_f64(0.8));
-        let (is_draining, seat) = (self.drain.is_some(), self.seat);
+        let is_draining = self.drain.is_some();
+        let seat = self.seat;
         let ends = |number: &usize| is_draining || *number == seat;
         let has_requests = activity.busy_seats.iter().any(ends) || is_draining && activity.has_clients;
-        let (seats, node) = (cx.seats().count(), cx.instance.id);
+        let seats = cx.seats().count();
+        let node = cx.instance.id;
         let mut ending = Vec::from_iter(cx.seats_mut().enumerate().filter(|(at, _)| ends(at)).map(|(_, it)| it));
         let Some(work) = &mut self.work else { return false };
         self.work = match work {

@@ -282,7 +282,8 @@ impl Path {
         if self.dispatcher.poll_timeout().is_some_and(|at| at <= cx.now) {
             self.dispatch(cx, DispatchEvent::Timeout);
         }
-        let (has_engine_requests, fault) = (!self.by_seq.is_empty(), self.lifecycle.load_fault(cx.now));
+        let has_engine_requests = !self.by_seq.is_empty();
+        let fault = self.lifecycle.load_fault(cx.now);
         self.updates.iter_mut().for_each(|updates| updates.on_timer(cx, has_engine_requests, fault));
         if self.lifecycle.next_tick.is_some_and(|at| at <= cx.now) {
             let has_caught_up = self.updates.as_ref().is_none_or(Updates::has_caught_up);
@@ -446,8 +447,11 @@ impl Path {
 
     fn start(&mut self, cx: &mut Context<'_>, conn: u64, offer: Box<RequestOffer<LinkRequest>>) {
         self.last_number += 1;
-        let (key, ticket, job) = ((conn, offer.id), self.last_number, &cx.config.jobs[offer.request.index]);
-        let (name, has_place) = (view::name_of(offer.model), offer.has_place);
+        let key = (conn, offer.id);
+        let ticket = self.last_number;
+        let job = &cx.config.jobs[offer.request.index];
+        let name = view::name_of(offer.model);
+        let has_place = offer.has_place;
         let weights = cx.config.paths.weights(self.slot, name);
         self.runs.insert(key, Run { weights, offer: Some(offer), seq: None, ticket });
         self.by_ticket.insert(ticket, key);
@@ -477,10 +481,13 @@ impl Path {
             return self.wait(cx.now, key);
         }
         let offer = run.offer.take().expect("a run is submitted once");
-        let (source, index) =
-            (WeightsSource { weights: [run.weights; 32], ..WeightsSource::default() }, offer.request.index);
-        let (now, config, seat) = (cx.now, cx.config, self.lifecycle.seat_of(view::name_of(offer.model)));
-        let (job, instance) = (&config.jobs[index], cx.seat(seat));
+        let source = WeightsSource { weights: [run.weights; 32], ..WeightsSource::default() };
+        let index = offer.request.index;
+        let now = cx.now;
+        let config = cx.config;
+        let seat = self.lifecycle.seat_of(view::name_of(offer.model));
+        let job = &config.jobs[index];
+        let instance = cx.seat(seat);
         let waiting = instance.waiting();
         let tokens = job.prompt as usize + offer.resume.len();
         let refusal = if let Some(Err(refusal)) = offer.pin.map(|pin| source.continues(&pin)) {

@@ -34,10 +34,13 @@ impl<'a> View<'a> {
 
 impl Cluster<LinkRequest> for View<'_> {
     fn holders(&self, request: &LinkRequest) -> Vec<Holder> {
-        let (Self { config, instance, .. }, paths) = (self, &self.config.paths);
-        let (model, name) = (config.jobs[request.index].model, config.name_of(request.index));
+        let Self { config, instance, .. } = self;
+        let paths = &self.config.paths;
+        let model = config.jobs[request.index].model;
+        let name = config.name_of(request.index);
         let holder = |row: &Row| {
-            let (slot, id) = (slot_of_instance(row.instance), model_id(model, name));
+            let slot = slot_of_instance(row.instance);
+            let id = model_id(model, name);
             let has_model =
                 slot < config.instances && config.memory_node(slot).is_none() && config.model_of(slot) == model;
             let residency =

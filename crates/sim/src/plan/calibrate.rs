@@ -56,7 +56,8 @@ impl Trial<'_> {
         let length = wanted.min(REQUESTS / loads.clone().map(load::Load::requests_s).sum::<f64>());
         // The stretch begins just before a request, so that it is not empty.
         let start = (load::peak(loads, length) - 1e-3).max(0.0);
-        let (window, objectives) = (start..start + length, estimate::for_run_of(length / estimated, objectives));
+        let window = start..start + length;
+        let objectives = estimate::for_run_of(length / estimated, objectives);
         match estimate::capacity(sized, Some(&window), objectives) {
             0.0 => Ok(None),
             // The estimate of a quiet stretch ends at its upper bound, so a larger ratio says nothing about the whole load.

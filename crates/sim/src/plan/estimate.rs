@@ -130,7 +130,9 @@ impl Queue<'_> {
 
     /// Runs a step with as much of the prompts as it can take, and returns when it ends.
     fn step(&mut self, now: f64) -> f64 {
-        let (mut rows, mut attention_ns, first) = (0, 0.0, self.started.len());
+        let mut rows = 0;
+        let mut attention_ns = 0.0;
+        let first = self.started.len();
         while rows < SchedulerConfig::GPU.chunk_rows && self.obstacle(now).is_none() {
             let next = self.waiting[0];
             self.held += if self.computed.is_none() { next.bytes(self.cost) } else { 0 };
@@ -190,7 +192,8 @@ pub(super) fn run(
     window: Option<&Range<f64>>,
     speed: f64,
 ) -> Outcome {
-    let (batches, first) = (batches(models, cell), &models[cell.models()[0]]);
+    let batches = batches(models, cell);
+    let first = &models[cell.models()[0]];
     let requests_s = costs(models, cell).map(|(model, _)| model.load.requests_s()).sum::<f64>() / batches as f64;
     let whole =
         0.0..first.load.span * ((speed * SECONDS).min(REQUESTS / requests_s) / first.load.span).round().max(1.0);
@@ -204,7 +207,8 @@ pub(super) fn run(
     };
     let mut queues = Vec::from_iter(costs(models, cell).zip(pools).map(queue));
     let start = window.map_or(0.0, |it| it.start / speed);
-    let (mut now, mut blocked) = (start, [0.0; 2]);
+    let mut now = start;
+    let mut blocked = [0.0; 2];
     while queues.iter().any(|queue| !queue.waiting.is_empty() || !queue.decoding.is_empty()) {
         let began = now;
         let meets = |obstacle| queues.iter().any(|queue| queue.obstacle(now) == obstacle);

@@ -47,11 +47,14 @@ pub struct Load {
 impl Load {
     /// There is at least one job. They are sorted, and arrive before `span`.
     pub fn new(jobs: Vec<Job>, span: Duration) -> Self {
-        let (span, mut seen, mut parts) = (span.as_secs_f64(), BTreeSet::new(), [0.0; PARTS]);
+        let span = span.as_secs_f64();
+        let mut seen = BTreeSet::new();
+        let mut parts = [0.0; PARTS];
         let request = |job: &Job| {
             let known = job.shared.iter().take_while(|id| seen.contains(*id)).count() as u32;
             seen.extend(job.shared.iter().copied());
-            let (at, cached) = (job.at.as_secs_f64(), known.saturating_mul(job.shared_tokens).min(job.prompt - 1));
+            let at = job.at.as_secs_f64();
+            let cached = known.saturating_mul(job.shared_tokens).min(job.prompt - 1);
             parts[((at / span * PARTS as f64) as usize).min(PARTS - 1)] +=
                 f64::from(job.prompt - cached) + f64::from(job.output);
             Request { at, prompt: job.prompt, cached, output: job.output }
@@ -85,7 +88,8 @@ impl Load {
     /// The requests of these seconds, at `speed` times their rate. No repetition finds the prompts of another in the cache.
     pub(super) fn jobs(&self, seconds: &Range<f64>, speed: f64) -> Vec<Job> {
         let job = |number: usize| {
-            let (job, repetition) = (&self.jobs[number % self.jobs.len()], (number / self.jobs.len()) as u64);
+            let job = &self.jobs[number % self.jobs.len()];
+            let repetition = (number / self.jobs.len()) as u64;
             let at = Duration::from_secs_f64((self.request(number).at - seconds.start).max(0.0) / speed);
             Job { at, shared: job.shared.iter().map(|id| mix(*id, repetition)).collect(), ..job.clone() }
         };

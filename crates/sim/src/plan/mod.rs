@@ -259,7 +259,9 @@ impl<'a> Planner<'a> {
         gpus: usize,
         mut run: impl FnMut(&[Trial<'a>]) -> Result<Vec<Option<f64>>, Violation>,
     ) -> Result<Vec<Layout>, Violation> {
-        let (mut finalists, objectives, lends) = (Vec::new(), self.objectives, self.sharing == Sharing::Pooled);
+        let mut finalists = Vec::new();
+        let objectives = self.objectives;
+        let lends = self.sharing == Sharing::Pooled;
         for _ in 0..ROUNDS {
             let mut found = self.search(gpus);
             found.extend(finalists.iter().map(|layout: &Layout| self.rebalanced(layout)));
@@ -275,8 +277,10 @@ impl<'a> Planner<'a> {
             let ratios = run(&trials)?;
             self.corrections.extend(trials.into_iter().map(|trial| trial.sized.cell).zip(ratios));
         }
-        let (mut best, others) = (self.rank(finalists), self.search(gpus));
-        let (others, first) = (self.rank(others), best.first().map_or(0.0, |first| self.capacity_of(first)));
+        let mut best = self.rank(finalists);
+        let others = self.search(gpus);
+        let others = self.rank(others);
+        let first = best.first().map_or(0.0, |first| self.capacity_of(first));
         // What only an estimate puts ahead of the simulated layouts is not offered.
         let others =
             Vec::from_iter(others.into_iter().filter(|it| !best.contains(it) && self.capacity_of(it) <= first));
@@ -288,7 +292,8 @@ impl<'a> Planner<'a> {
     /// The fewest GPUs, up to [`MAX_GPUS`], that carry the load with its headroom. The search starts at `guess`.
     pub fn fewest_gpus(&mut self, guess: usize) -> Option<usize> {
         let mut are_enough = |gpus: usize| self.search(gpus).iter().any(|layout| self.safe_capacity_of(layout) >= 1.0);
-        let (mut few, mut enough) = (0, guess);
+        let mut few = 0;
+        let mut enough = guess;
         while !are_enough(enough) {
             (few, enough) = (enough, (enough < MAX_GPUS).then_some(2 * enough)?.min(MAX_GPUS));
         }
@@ -301,7 +306,8 @@ impl<'a> Planner<'a> {
 
     /// `cell` is from one of the [best](Self::best) layouts.
     pub fn predict(&mut self, cell: &Cell) -> Prediction {
-        let (capacity, estimate) = (self.capacity(cell), self.estimate(cell));
+        let capacity = self.capacity(cell);
+        let estimate = self.estimate(cell);
         let sized = self.sized(cell).expect("a cell with a capacity fits its GPUs");
         let at = |speed: f64| estimate::run(&sized, None, speed);
         Prediction {

@@ -56,7 +56,8 @@ impl<'a> Replay<'a> {
         if known.passed < speed && speed < known.failed {
             let config =
                 sized.cluster(|model| self.loads[model], &(0.0..self.loads[0].span.max(SECONDS * speed)), speed);
-            let (config, objectives) = (if self.lends { config } else { config.without_loans() }, planner.objectives);
+            let config = if self.lends { config } else { config.without_loans() };
+            let objectives = planner.objectives;
             let report = config.run_within(Some(objectives));
             report.violation.clone().map_or(Ok(()), Err)?;
             if objectives.are_met(&report) {
@@ -74,11 +75,13 @@ impl<'a> Replay<'a> {
     fn of_layout(&mut self, planner: &mut Planner<'_>, layout: &Layout, least: f64) -> Result<Replayed, Violation> {
         let mut cells = Vec::from_iter(layout.iter().map(|cell| (planner.capacity(cell), cell)));
         cells.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let ((predicted, mut weakest), mut refused) = (cells[0], 0);
-        let (mut guess, mut capacity) = (if least > 0.0 { least } else { predicted }, predicted / LOWEST);
+        let (predicted, mut weakest) = cells[0];
+        let mut refused = 0;
+        let mut guess = if least > 0.0 { least } else { predicted };
+        let mut capacity = predicted / LOWEST;
         for (_, cell) in cells {
-            let (mut bracket, mut of_cell) =
-                (Bracket::around(guess, least.max(LOWEST * predicted)..=capacity, PRECISION), 0);
+            let mut bracket = Bracket::around(guess, least.max(LOWEST * predicted)..=capacity, PRECISION);
+            let mut of_cell = 0;
             while let Some((speed, sized)) = bracket.next_speed().zip(planner.sized(cell)) {
                 let known = self.run(planner, &sized, speed)?;
                 of_cell = known.refused;

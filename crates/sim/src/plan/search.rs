@@ -21,11 +21,14 @@ fn on_one_gpu(models: &[usize]) -> Cell {
 impl<'a> Planner<'a> {
     /// Distinct layouts of at most `gpus` GPUs, in no order.
     pub(super) fn search(&mut self, gpus: usize) -> Vec<Layout> {
-        let (all, models) = (0..self.models.len(), self.models);
+        let all = 0..self.models.len();
+        let models = self.models;
         let small = all.clone().filter(|model| models[*model].variants[0].gpus() == 1);
         let mut quiet = Vec::from_iter(small.map(|model| (self.capacity(&on_one_gpu(&[model])), model)));
         quiet.sort_by(|a, b| b.0.total_cmp(&a.0));
-        let (mut found, mut best, mut busy_share) = (Vec::new(), 0.0_f64, 0.0);
+        let mut found = Vec::new();
+        let mut best = 0.0_f64;
+        let mut busy_share = 0.0;
         for count in 0..=quiet.len() {
             if let Some(&(alone, model)) = quiet[..count].last() {
                 busy_share += 1.0 / estimate::ceiling(models, &on_one_gpu(&[model]));
@@ -77,7 +80,8 @@ impl<'a> Planner<'a> {
         while let Some((weakest, at)) =
             growing.iter().zip(0..).map(|(cell, at)| (rating(self, cell), at)).min_by(|a, b| a.0.total_cmp(&b.0))
         {
-            let (model, has) = (growing[at].models()[0], self.gpus(&growing[at]));
+            let model = growing[at].models()[0];
+            let has = self.gpus(&growing[at]);
             // If two more of its largest instances do not help, further ones do not either.
             let most = spare.min(2 * self.models[model].variants.last().map_or(0, |largest| largest.gpus()));
             let stronger =
@@ -92,7 +96,8 @@ impl<'a> Planner<'a> {
 
     /// Divides `models`, whose busiest are last, among `gpus`. Only a result with a capacity in `worthwhile` is improved.
     fn pack(&mut self, models: &[usize], gpus: usize, worthwhile: std::ops::Range<f64>) -> Vec<Cell> {
-        let (mut order, mut groups) = (models.to_vec(), vec![Vec::new(); gpus]);
+        let mut order = models.to_vec();
+        let mut groups = vec![Vec::new(); gpus];
         order.sort_by_key(|model| self.models[*model].resident_bytes());
         for model in order.into_iter().rev() {
             let at = groups.iter().position(Vec::is_empty).unwrap_or_else(|| self.best_group_for(model, &groups));
@@ -147,7 +152,8 @@ impl<'a> Planner<'a> {
         {
             for back in [None].into_iter().chain((0..groups[other].len()).map(Some)).filter(|_| other != at) {
                 let mut pair = [groups[at].clone(), groups[other].clone()];
-                let (given, taken) = (pair[0].swap_remove(own), back.map(|back| pair[1].swap_remove(back)));
+                let given = pair[0].swap_remove(own);
+                let taken = back.map(|back| pair[1].swap_remove(back));
                 pair[0].extend(taken);
                 pair[1].push(given);
                 if pair[0].is_empty() {

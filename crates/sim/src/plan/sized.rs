@@ -32,7 +32,9 @@ pub(super) struct SizedCell<'a> {
 
 /// The bytes with which nine in ten requests find memory at once. `per_token` is in seconds of the unscaled load.
 fn demand(model: &ModelProfile, per_token: f64) -> f64 {
-    let (cost, mut ends, mut held) = (&model.variants[0].cost, BinaryHeap::new(), 0);
+    let cost = &model.variants[0].cost;
+    let mut ends = BinaryHeap::new();
+    let mut held = 0;
     let mut seen = Vec::from_iter(model.load.requests().iter().map(|request| {
         while let Some(&Reverse((_, bytes))) =
             ends.peek().filter(|first: &&Reverse<(u64, u64)>| first.0.0 <= request.ms())
@@ -52,7 +54,9 @@ fn demand(model: &ModelProfile, per_token: f64) -> f64 {
 fn divide(total: u64, demands: &[f64], least: &[u64]) -> Vec<u64> {
     let mut order = Vec::from_iter(0..demands.len());
     order.sort_by(|a, b| (demands[*a] / least[*a] as f64).total_cmp(&(demands[*b] / least[*b] as f64)));
-    let (mut pools, mut left, mut wanted) = (least.to_vec(), total as f64, demands.iter().sum::<f64>());
+    let mut pools = least.to_vec();
+    let mut left = total as f64;
+    let mut wanted = demands.iter().sum::<f64>();
     for at in order {
         pools[at] = least[at].max((left * demands[at] / wanted) as u64);
         (left, wanted) = (left - pools[at] as f64, wanted - demands[at]);
@@ -86,7 +90,8 @@ impl<'a> SizedCell<'a> {
             };
             Vec::from_iter(members.iter().map(bytes))
         };
-        let (floors, longest) = (of(|_| FLOOR_TOKENS), of(|model| model.load.longest.max(FLOOR_TOKENS)));
+        let floors = of(|_| FLOOR_TOKENS);
+        let longest = of(|model| model.load.longest.max(FLOOR_TOKENS));
         let borrowed = longest.iter().zip(&floors).map(|(longest, floor)| longest - floor).max()?;
         let surplus = total.checked_sub(floors.iter().sum())? / members.len() as u64;
         let default = Vec::from_iter(floors.iter().map(|floor| floor + surplus));
@@ -113,7 +118,8 @@ impl<'a> SizedCell<'a> {
 
     /// Its nodes, with the requests that `load` gives each model in `window`, at `speed` times their rate.
     pub fn cluster<'b>(&self, load: impl Fn(usize) -> &'b Load, window: &Range<f64>, speed: f64) -> Config {
-        let ((variant, instances), first) = (self.cell.instances(), &self.models[self.cell.models()[0]]);
+        let (variant, instances) = self.cell.instances();
+        let first = &self.models[self.cell.models()[0]];
         let cost = |model: &ModelProfile| model.variants[variant].cost.with_block_tokens(BLOCK_TOKENS);
         let tensor = cost(first).ranks;
         let setup = Setup::of_ranks(cost(first), tensor as usize);

@@ -8,7 +8,8 @@ const SPAN: Duration = Duration::from_secs(100);
 const OBJECTIVES: Objectives = Objectives { inter_token: Duration::from_millis(50), ..Objectives::INTERACTIVE };
 
 fn jobs(rate: f64, seed: u64) -> Vec<Job> {
-    let (requests, prompt) = ((150.0 * rate) as usize + 2, (2000, 6000));
+    let requests = (150.0 * rate) as usize + 2;
+    let prompt = (2000, 6000);
     let all = Synthetic { requests, rate, prompt, output: (50, 150), long_share: 0.0, long: prompt }.jobs(seed);
     all.into_iter().filter(|job| job.at < SPAN).collect()
 }
@@ -76,7 +77,8 @@ fn a_load_that_varies_needs_more_gpus() {
     assert!(load::headroom(steady.iter().map(|it| &it.load)) < 1.15);
     assert_eq!(load::headroom(varying.iter().map(|it| &it.load)), 1.5);
     let fewest = |models| [1, 32].map(|guess| Planner::new(models, OBJECTIVES).fewest_gpus(guess).unwrap());
-    let ([few, same], [more, _]) = (fewest(&steady), fewest(&varying));
+    let [few, same] = fewest(&steady);
+    let [more, _] = fewest(&varying);
     assert!(few == same && few < more, "{few} {same} {more}");
 }
 
@@ -114,7 +116,8 @@ fn a_group_gives_its_memory_to_the_model_that_needs_it() {
     let long =
         Synthetic { requests: 20, rate: 0.3, prompt: lengths, output: (500, 900), long_share: 0.0, long: lengths };
     let loads = [jobs(0.1, 1), long.jobs(2).into_iter().filter(|job| job.at < SPAN).collect(), jobs(0.1, 3)];
-    let (models, cell) = (loads.map(|jobs| model("h100-8b", jobs)), Cell::Group(vec![0, 1, 2]));
+    let models = loads.map(|jobs| model("h100-8b", jobs));
+    let cell = Cell::Group(vec![0, 1, 2]);
     let sized = Planner::new(&models, OBJECTIVES).sized(&cell).unwrap();
     let equal = SizedCell { pools: vec![sized.pools.iter().sum::<u64>() / 3; 3], ..sized.clone() };
     assert!(matches!(sized.given_pools()[..], [Some(_), None, Some(_)]));
@@ -129,7 +132,8 @@ fn only_loans_let_models_with_rare_long_contexts_share_a_gpu() {
         jobs[10 * seed as usize].prompt = 100_000;
         model("h100-8b", jobs)
     };
-    let (models, layout) = ([1, 2, 3].map(load), vec![Cell::Group(vec![0, 1, 2])]);
+    let models = [1, 2, 3].map(load);
+    let layout = vec![Cell::Group(vec![0, 1, 2])];
     let planner = Planner::new(&models, OBJECTIVES);
     let fits = |sharing| planner.restricted_to(sharing).sized(&layout[0]).is_some();
     assert_eq!([Sharing::WholeGpus, Sharing::FixedParts, Sharing::Pooled].map(fits), [false, false, true]);
@@ -151,7 +155,8 @@ mod long {
         let mut replay = Replay::new(models.iter().map(|model| &model.load).collect(), true);
         let all = planner.rank(all_layouts(&[0, 1, 2], 3));
         let mut best_of = |layouts| replay.best(&mut planner, layouts, (0, 3)).unwrap().unwrap().capacity;
-        let (own, best) = (best_of(vec![plan.clone()]), best_of(all));
+        let own = best_of(vec![plan.clone()]);
+        let best = best_of(all);
         assert!(
             own >= 0.95 * best && (0.85..1.15).contains(&(predicted / own)),
             "{plan:?}: {own}, {predicted}, {best}"

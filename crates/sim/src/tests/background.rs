@@ -22,7 +22,8 @@ fn simulate(interactive: &[Job], background: usize) -> Report {
 }
 
 fn check(interactive: &[Job], alone: f64) {
-    let (without, with) = (simulate(interactive, 0), simulate(interactive, 3500));
+    let without = simulate(interactive, 0);
+    let with = simulate(interactive, 3500);
     let figures = |it: &Report| (it.first_token_ms.p90, it.between_ms.p90, it.busy, it.background_tokens_s / alone);
     println!("{} requests: {:?} {:?}", interactive.len(), figures(&without), figures(&with));
     assert!(with.background_tokens_s >= 0.8 * (1.0 - without.busy) * alone);

@@ -122,14 +122,16 @@ fn short_requests_on_a_helper_keep_their_inter_token_latency() {
 /// The seeded stress scenario, with room for every prompt, idle instances, and prefills that last until a fault.
 #[test]
 fn rings_compute_the_right_tokens_under_faults() {
-    let (seeds, mut helped) = (seeds(30, 60), [0; 5]);
+    let seeds = seeds(30, 60);
+    let mut helped = [0; 5];
     for seed in seeds.clone() {
         let mut config = Config::small(seed);
         config.setup.cost.blocks *= 2 + seed as u32 % 2;
         config.setup.cost.row_ns = 2e7;
         config.jobs = config.jobs.into_iter().step_by(3).collect();
         config.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(1.5));
-        let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+        let requests = config.jobs.len();
+        let report = World::new(config).run().report;
         assert_eq!((report.violation, report.finished + report.too_long), (None, requests), "seed {seed}");
         // The seed also chooses among index keys, a recurrent state and windows.
         helped[seed as usize % 5] += report.helped;
@@ -145,7 +147,8 @@ mod long {
     /// in the schedule of the network.
     #[test]
     fn most_instances_keep_helping_while_short_requests_arrive() {
-        let (prompt, output) = ((200, 2000), (50, 200));
+        let prompt = (200, 2000);
+        let output = (50, 200);
         let short = Synthetic { requests: 200, rate: 4.0, prompt, output, long_share: 0.0, long: prompt }.jobs(1);
         let without = run(Config { jobs: short.clone(), ..config(8, LONG) });
         let alone = run(config(1, LONG)).first_token_ms.max;

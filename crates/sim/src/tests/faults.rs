@@ -55,7 +55,8 @@ fn every_request_gets_the_correct_tokens_under_faults() {
 fn the_same_seed_gives_the_same_log() {
     let run = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
     let logs = [1, 2, 3].map(|seed| {
-        let (first, second) = (run(seed), run(seed));
+        let first = run(seed);
+        let second = run(seed);
         assert!(first.log.len() > 10_000 && first.log == second.log, "seed {seed} is not deterministic");
         assert_eq!(first.report, second.report);
         first.log

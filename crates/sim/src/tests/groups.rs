@@ -15,7 +15,8 @@ use crate::world::World;
 fn cluster(nodes: usize, max_resident: u8, kinds: &[Kind]) -> Config {
     let plain = Setup { features: Default::default(), host_blocks: 0, disk_blocks: 0, ..Config::small(1).setup };
     let cost = CostModel { weight_bytes: 64 * plain.cost.block_bytes(), blocks: 16, ..plain.cost };
-    let (room, load) = (Room { max_resident, bytes: 400 * cost.block_bytes() }, Duration::from_secs(1));
+    let room = Room { max_resident, bytes: 400 * cost.block_bytes() };
+    let load = Duration::from_secs(1);
     let setup = Setup { cost, ..plain };
     let models = kinds.iter().map(|&kind| Resident { setup: setup.clone(), kind, load }).collect();
     let groups = Some(Groups { room, models, first_listed: 0 });
@@ -32,7 +33,8 @@ fn jobs(count: u32, apart_ms: u32, prompt: u32, output: u32) -> Vec<Job> {
 }
 
 fn run(config: Config) -> (Report, usize) {
-    let (requests, outcome) = (config.jobs.len(), World::new(Config { keep_log: true, ..config }).run());
+    let requests = config.jobs.len();
+    let outcome = World::new(Config { keep_log: true, ..config }).run();
     assert_eq!((outcome.report.finished, &outcome.report.violation), (requests, &None));
     (outcome.report, outcome.log.matches("has loaded Some").count())
 }

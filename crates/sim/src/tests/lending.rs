@@ -90,7 +90,8 @@ fn an_owner_whose_load_rises_gets_its_memory_back_and_the_debtors_streams_go_on(
         ..Job::default()
     };
     let config = beside_another_model(burst(requests(), &[]), (0..200).map(job).collect());
-    let (with, without) = (run(config.clone()), run(config.baseline(Baseline::NoLending)));
+    let with = run(config.clone());
+    let without = run(config.baseline(Baseline::NoLending));
     let [owner, alone] = [&with, &without].map(|report| report.other_models[0]);
     assert!(with.loans > 0 && with.retries == 0 && with.tokens_s > without.tokens_s, "{with:?}");
     assert!(owner.first_token_ms.p50 <= 1.25 * alone.first_token_ms.p50, "{owner:?} {alone:?}");

@@ -8,7 +8,8 @@ use crate::cost::CostModel;
 use crate::many_models::{Policy, Scenario};
 
 fn scenario((models, nodes): (usize, usize), policy: Policy, seed: u64) -> Scenario {
-    let (cost, load) = (CostModel::preset("h200").unwrap(), Duration::from_secs(13));
+    let cost = CostModel::preset("h200").unwrap();
+    let load = Duration::from_secs(13);
     // The popularity of the models first shifts after 600 s.
     Scenario { models, nodes, skew: 2.0, load, cost, seed, policy, seconds: 900.0 }
 }
@@ -27,7 +28,8 @@ fn assert_prices_beat(baseline: Policy, size: (usize, usize), rate: f64) {
 fn many_equally_popular_models_neither_starve_nor_keep_the_nodes_swapping() {
     // A swap also takes a second to unload. All times scale with it.
     let swap = if is_long() { 14.0 } else { 2.0 };
-    let (load, seconds) = (Duration::from_secs_f64(swap - 1.0), 260.0 * swap);
+    let load = Duration::from_secs_f64(swap - 1.0);
+    let seconds = 260.0 * swap;
     for seed in seeds(2, 4) {
         let report = run(Scenario { skew: 0.0, load, seconds, ..scenario((12, 2), Policy::Priced, seed) }.at_rate(2.0));
         // A request may wait for the turns of all other models.

@@ -39,7 +39,8 @@ fn seeds(usual: u64, long: u64) -> Range<u64> {
 
 /// Runs a simulation in which every request must finish.
 fn run(config: Config) -> Report {
-    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+    let requests = config.jobs.len();
+    let report = World::new(config).run().report;
     assert_eq!((report.finished, &report.violation), (requests, &None), "seed {}", report.seed);
     report
 }

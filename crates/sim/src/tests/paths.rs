@@ -13,7 +13,8 @@ use crate::world::Config;
 
 /// Requests of very different lengths, which arrive at once and of which a few fill an instance.
 fn burst(instances: usize, seed: u64) -> Config {
-    let (prompt, output) = ((1000, 20_000), (200, 2000));
+    let prompt = (1000, 20_000);
+    let output = (200, 2000);
     let synthetic = Synthetic { requests: 25 * instances, rate: 4000.0, prompt, output, long_share: 0.0, long: prompt };
     Config { every_event: false, ..gpus(instances, "a100-13b", 128, synthetic.jobs(seed)) }
 }
@@ -38,7 +39,8 @@ fn an_instance_that_joins_takes_its_part_of_the_queue() {
         let faults = vec![Timed { at_ms: 0, fault: Fault::Crash { node: 1, back_ms } }];
         run(Config { faults, paths: Paths { ingress: Ingress::First, ..Paths::default() }, ..burst(2, 1) })
     };
-    let (joined, alone) = (with_second_after(10_000), run(Config { instances: 1, ..burst(2, 1) }));
+    let joined = with_second_after(10_000);
+    let alone = run(Config { instances: 1, ..burst(2, 1) });
     assert!(joined.moved > 10 && joined.tokens_s > 1.6 * alone.tokens_s, "{joined:?}");
 }
 
@@ -61,7 +63,9 @@ fn no_request_waits_for_a_load_that_hangs_while_another_node_can_serve_it() {
 #[test]
 fn a_request_that_outlasts_a_drain_is_handed_back() {
     for (output, expected) in [(100, 0), (200 * DRAIN_LIMIT.as_secs() as u32, 1)] {
-        let (ingress, first_names, load) = (Ingress::First, vec![1, 0], Duration::from_secs(2));
+        let ingress = Ingress::First;
+        let first_names = vec![1, 0];
+        let load = Duration::from_secs(2);
         let paths = Paths { ingress, names: 2, swapping: 2, first_names, load, ..Paths::default() };
         let job = Job { at: Duration::from_secs(10), prompt: 100, output, ..Job::default() };
         let faults = vec![Timed { at_ms: 10_300, fault: Fault::Drain { node: 1, back_ms: 1000 } }];

@@ -33,7 +33,8 @@ fn exposing(seed: u64, bug: Bug) -> Option<Config> {
             let job = |seconds| Job { at: Duration::from_secs(seconds), prompt: 4, output: 4, ..Job::default() };
             let paths = Paths { names: 3, swapping: 1, load: Duration::from_millis(300), ..Paths::default() };
             let faults = vec![Timed { at_ms: 0, fault: Fault::HangFiles { node: 0, name: 1, ms: 30_000 } }];
-            let (setup, jobs) = (Config::training(0).setup, vec![job(1), job(5), job(6)]);
+            let setup = Config::training(0).setup;
+            let jobs = vec![job(1), job(5), job(6)];
             config = Config { paths, faults, ..Config::new(seed, 1, setup, jobs) };
             config.name_jobs(|index| index);
         }

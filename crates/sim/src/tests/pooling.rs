@@ -35,7 +35,8 @@ fn turns(instances: usize, conversations: u64, tokens: u32, host_blocks: u32, di
 
 /// The cached fraction of all prompt tokens; at most 7/8 for [`turns`].
 fn cached_share(config: Config) -> f64 {
-    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+    let requests = config.jobs.len();
+    let report = World::new(config).run().report;
     assert_eq!((report.finished, &report.violation), (requests, &None));
     report.cached_tokens as f64 / report.prompt_tokens as f64
 }
@@ -48,7 +49,8 @@ fn later_turns_are_cached_wherever_they_arrive() {
 
 #[test]
 fn slower_tiers_keep_conversations_that_overflow_the_gpu() {
-    let (with_host, with_disk) = (turns(1, 3, 160, 256, 0), turns(1, 3, 160, 0, 256));
+    let with_host = turns(1, 3, 160, 256, 0);
+    let with_disk = turns(1, 3, 160, 0, 256);
     assert!(cached_share(with_host.baseline(Baseline::Router(DYNAMO))) < 0.4);
     assert!(cached_share(with_host.baseline(Baseline::RouterHost(DYNAMO))) > 0.8);
     assert!(cached_share(with_disk) > 0.8);
@@ -65,7 +67,8 @@ fn every_router_keeps_conversations_with_their_cache() {
 #[test]
 fn a_shared_store_serves_a_turn_on_any_instance() {
     // Without a weight, the router ignores the caches.
-    let (config, blind) = (turns(3, 4, 160, 72, 0), Policy::Dynamo(0.0));
+    let config = turns(3, 4, 160, 72, 0);
+    let blind = Policy::Dynamo(0.0);
     assert!(cached_share(config.baseline(Baseline::RouterHost(blind))) < 0.5);
     assert!(cached_share(config.baseline(Baseline::SharedStore(blind))) > 0.8);
 }
@@ -104,7 +107,8 @@ fn from_host_tier(cpu_slowdown: f64) -> Report {
 
 #[test]
 fn a_gpu_attends_to_a_host_tier_in_prefill_and_cpus_in_decode() {
-    let (fast, slow) = (from_host_tier(1.0), from_host_tier(1000.0));
+    let fast = from_host_tier(1.0);
+    let slow = from_host_tier(1000.0);
     assert_eq!(fast.first_token_ms, slow.first_token_ms);
     assert!(slow.between_ms.p50 > 10.0 * fast.between_ms.p50, "{slow:?}");
 }
@@ -162,7 +166,8 @@ fn a100s(instances: usize, requests: usize, prompt: (u32, u32), long_share: f64,
 /// `latency` times its median latency.
 fn assert_pooling_does_not_lose(config: Config, latency: f64) {
     let run = |config: Config| {
-        let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+        let requests = config.jobs.len();
+        let report = World::new(config).run().report;
         assert_eq!((report.finished, &report.violation), (requests, &None));
         report
     };
@@ -204,7 +209,8 @@ fn a_creditor_computes_a_long_prompt_in_steps_that_do_not_stall_its_debtor() {
         let jobs = vec![job(0, 900_000, 2000), job(222, prompt, 1)];
         World::new(Config { forwards: false, ..gpus(2, "h200", 512, jobs) }).run().report.between_ms.max
     };
-    let (idle, prefilling) = (inter_token_ms(1), inter_token_ms(300_000));
+    let idle = inter_token_ms(1);
+    let prefilling = inter_token_ms(300_000);
     assert!(
         idle < prefilling && prefilling < 2.0 * idle,
         "{prefilling} ms per token, and {idle} if the creditor idles"
@@ -245,7 +251,8 @@ fn conversations_that_overflow_the_pools_do_not_evict_each_other() {
         [0.85, 1.1, 1.6]
             .map(|overflow| [1, 3, 5, 7].map(|order| run(conversations(overflow, order))).iter().sum::<f64>())
     };
-    let (pooled, routed) = (seconds(None), seconds(Some(Baseline::Router(Policy::VllmRouter(2.0)))));
+    let pooled = seconds(None);
+    let routed = seconds(Some(Baseline::Router(Policy::VllmRouter(2.0))));
     println!("pooled {pooled:.1?} s, routed {routed:.1?} s");
     assert!(pooled[0] / pooled[2] > 0.65 && pooled.iter().zip(routed).all(|(pooled, routed)| *pooled <= routed));
 }

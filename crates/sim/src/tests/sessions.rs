@@ -32,7 +32,8 @@ fn users_wait_for_their_turns_and_sub_agents_and_stop_at_the_end() {
     for users in [1, 4] {
         let load = ClosedLoop { users, time: Duration::from_secs(100), seed: 1 };
         let jobs = load.jobs(1, |_| conversation()).unwrap();
-        let (all, report) = (jobs.len(), run(Config { window: Some(load.window()), ..gpus(2, "h200", 512, jobs) }));
+        let all = jobs.len();
+        let report = run(Config { window: Some(load.window()), ..gpus(2, "h200", 512, jobs) });
         // A conversation has six requests, and takes 5 s and a little for each of four of them.
         let conversations_s = report.generated_s / 60.0 / users as f64;
         assert!((1.0 / 5.6..1.0 / 5.0).contains(&conversations_s), "{report:?}");
@@ -46,7 +47,8 @@ fn a_stream_keeps_its_pace_beside_a_long_prompt() {
     let config = gpus(1, "h200", 512, vec![Job { prompt: 100, output: 3000, ..Job::default() }, long]);
     let mut unlimited = config.clone();
     unlimited.setup.schedule.step_time = StepTime::Unlimited;
-    let (timed, unlimited) = (run(config), run(unlimited));
+    let timed = run(config);
+    let unlimited = run(unlimited);
     assert!(timed.between_ms.max <= 20.0, "{:?}", timed.between_ms);
     assert!(timed.first_token_ms.max < 1.3 * unlimited.first_token_ms.max, "{:?}", timed.first_token_ms);
 }
@@ -114,7 +116,8 @@ fn steps_that_are_sized_by_time_compute_the_right_tokens_under_faults() {
     for seed in seeds(40, 400) {
         let mut config = Config::small(seed);
         config.setup.schedule.step_time = StepTime::AtMost(Duration::from_micros(2200 + 100 * (seed % 13)));
-        let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+        let requests = config.jobs.len();
+        let report = World::new(config).run().report;
         assert_eq!((report.violation, report.finished + report.too_long), (None, requests), "seed {seed}");
     }
 }

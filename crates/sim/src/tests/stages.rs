@@ -14,7 +14,9 @@ use crate::world::{Config, World};
 /// Requests that arrive at once at instances of the 70B model.
 fn llama_70b(instances: usize, stages: u32, requests: usize, prompt: u32, output: u32) -> Config {
     let small = Config::small(1).setup;
-    let (max_sequences, max_logits, chunk_rows) = (1024, 1024, 2048);
+    let max_sequences = 1024;
+    let max_logits = 1024;
+    let chunk_rows = 2048;
     let schedule =
         SchedulerConfig { max_rows: 3072, chunk_rows, max_logits, max_sequences, replicas: 1, ..small.schedule };
     let cost = CostModel::preset("a100-70b").unwrap().with_block_tokens(64);
@@ -33,7 +35,8 @@ fn throughput_with_many_clients_scales_with_the_stages() {
 #[test]
 fn stages_shorten_a_long_prefill_but_not_a_lone_decode() {
     let [one, four] = [1, 4].map(|stages| run(llama_70b(1, stages, 1, 64_000, 20)));
-    let (ttft, tpot) = ([&one, &four].map(|r| r.first_token_ms.max), [&one, &four].map(|r| r.between_ms.max));
+    let ttft = [&one, &four].map(|r| r.first_token_ms.max);
+    let tpot = [&one, &four].map(|r| r.between_ms.max);
     println!("TTFT {ttft:?} ms, TPOT {tpot:?} ms");
     assert!((3.3..4.0).contains(&(ttft[0] / ttft[1])));
     assert!((1.0..1.02).contains(&(tpot[1] / tpot[0])));

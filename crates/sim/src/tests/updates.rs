@@ -5,7 +5,10 @@ use crate::world::{Config, World};
 
 #[test]
 fn updates_converge_under_faults() {
-    let (mut succeeded, mut failed, mut swaps, count) = (0, 0, 0, seeds(40, 300).count() as u64);
+    let mut succeeded = 0;
+    let mut failed = 0;
+    let mut swaps = 0;
+    let count = seeds(40, 300).count() as u64;
     for seed in seeds(40, 300) {
         let report = World::new(Config::training(seed)).run().report;
         assert_eq!(report.violation, None, "seed {seed}");
@@ -52,7 +55,8 @@ mod planted {
         let faults = faults.iter().map(|&(seconds, fault)| Timed { at_ms: 1000 * seconds, fault }).collect();
         let jobs = vec![Job { prompt: 4, output: 4, ..Job::default() }];
         let config = Config { paths, faults, ..Config::new(1, 2, Config::training(0).setup, jobs) };
-        let (report, found) = (World::new(config.clone()).run().report, broken(Bug::AskOnce, config));
+        let report = World::new(config.clone()).run().report;
+        let found = broken(Bug::AskOnce, config);
         assert_eq!((report.failed_updates, report.violation), (0, None));
         assert!(found.contains("0 instead of 1 after a load"), "{found}");
     }
@@ -67,7 +71,8 @@ mod planted {
     #[test]
     fn a_node_that_loads_a_model_while_its_peer_is_silent_has_the_new_weights() {
         let update = |node, change| Fault::Update { node: Some(node), change };
-        let (sleep, silence) = (Fault::Sleep { node: 0, ms: 60_000 }, Fault::Silent { node: 0, ms: 12_000 });
+        let sleep = Fault::Sleep { node: 0, ms: 60_000 };
+        let silence = Fault::Silent { node: 0, ms: 12_000 };
         assert_keeping_is_needed(&[
             (1, update(0, Update::Weights)),
             (20, sleep),

@@ -78,7 +78,8 @@ impl Member {
     }
 
     pub fn row(&self) -> UpdateRow {
-        let (known, weights) = (self.replica.digest(), self.replica.weights().as_ref().map(short_hash));
+        let known = self.replica.digest();
+        let weights = self.replica.weights().as_ref().map(short_hash);
         UpdateRow { known, is_applied: self.replica.pending().is_empty(), weights }
     }
 
@@ -99,7 +100,8 @@ impl Member {
     }
 
     pub fn on_timer(&mut self, cx: &Context<'_>, has_requests: bool, fault: Option<LoadFault>) {
-        let (now, hangs) = (cx.now, fault == Some(LoadFault::Hang));
+        let now = cx.now;
+        let hangs = fault == Some(LoadFault::Hang);
         self.read_ledger(cx);
         self.replica.handle(now, Input::Stalled((hangs && self.serving == Serving::Hold).then(|| "it hangs".into())));
         if !has_requests || self.pause.is_none() {
@@ -156,7 +158,8 @@ impl Member {
 
     /// Checks that the engine does what the state says.
     pub fn check(&self) -> Result<(), Problem> {
-        let (state, device) = (self.replica.state(), self.device);
+        let state = self.replica.state();
+        let device = self.device;
         let desired = number(&state.get(&Key::Weights).target().value);
         if let Serving::Version(version) = &self.serving {
             let named = version.parse().map_or((0, self.started_on), |number| (desired, number));

@@ -103,7 +103,9 @@ fn is_loaded(row: &Row) -> bool {
 impl Updates {
     pub fn new(now: Duration, own: InstanceId) -> Self {
         let (keeper, member, has_news, observed, listed) = Default::default();
-        let (catch_up, round, calls) = (CatchUp::Waiting, Err(now), Calls::new(own.node()));
+        let catch_up = CatchUp::Waiting;
+        let round = Err(now);
+        let calls = Calls::new(own.node());
         Self { keeper, member, catch_up, has_news, observed, listed, round, calls, next_tick: now }
     }
 
@@ -279,7 +281,8 @@ impl Updates {
     }
 
     fn begin_catch_up(&mut self, cx: &Context<'_>) {
-        let (members, rows) = (cx.instance.worker.control.controller().members(), cx.instance.ledger().len() - 1);
+        let members = cx.instance.worker.control.controller().members();
+        let rows = cx.instance.ledger().len() - 1;
         let has_joined = rows == members && (members > 0 || cx.config.instances == 1);
         if self.member.is_some() && matches!(self.catch_up, CatchUp::Waiting) && has_joined {
             let keepers =
@@ -352,7 +355,8 @@ impl Updates {
     }
 
     fn ended(&mut self, cx: &Context<'_>, purpose: Purpose, reply: Option<Reply>) {
-        let (now, has_answered) = (cx.now, reply.is_some());
+        let now = cx.now;
+        let has_answered = reply.is_some();
         match (&purpose, &reply) {
             (_, Some(Reply::State(state))) => self.has_news |= self.keeper.merge(GROUP, state),
             (

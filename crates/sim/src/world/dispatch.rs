@@ -50,7 +50,8 @@ impl World {
 
     /// True if the instance has the memory and a place in its batch, and its prefill is about to run out.
     fn can_start(&self, slot: Slot, index: usize) -> bool {
-        let (node, setup) = (&self.nodes[slot], &self.config.setup);
+        let node = &self.nodes[slot];
+        let setup = &self.config.setup;
         let Some(it) = node.instance.as_ref().filter(|_| !node.requests.is_empty()) else { return true };
         let blocks = |index: &usize| {
             let job = &self.config.jobs[*index];
@@ -76,7 +77,8 @@ impl World {
         let mut slots: Vec<_> = self.responsive().collect();
         slots.sort_by_key(|&slot| (slot < first, slot));
         let workers: Vec<_> = slots.iter().filter_map(|&slot| self.worker(slot, names)).collect();
-        let (prompt, cost) = (self.config.jobs[index].prompt, &self.config.setup.cost);
+        let prompt = self.config.jobs[index].prompt;
+        let cost = &self.config.setup.cost;
         let chosen = policy.choose(prompt, f64::from(prompt) * 1e9 / cost.work_ns(prompt, prompt), &workers)?;
         let request = &mut self.clients.requests[index];
         (request.unshared, request.uncached) =
@@ -85,7 +87,8 @@ impl World {
     }
 
     fn worker(&self, slot: Slot, names: &[BlockName]) -> Option<Worker> {
-        let (node, it) = (&self.nodes[slot], self.nodes[slot].instance.as_ref()?);
+        let node = &self.nodes[slot];
+        let it = self.nodes[slot].instance.as_ref()?;
         let requests = || node.requests.values().map(|index| &self.clients.requests[*index]);
         let common = |theirs: &[BlockName]| names.iter().zip(theirs).take_while(|(a, b)| a == b).count();
         let in_flight = requests().filter_map(|request| request.expected.as_ref());

@@ -46,7 +46,8 @@ impl Impairment {
 impl World {
     /// The time until which `arrival` does not reach the node `slot`, if it does not. A datagram is then lost.
     pub(super) fn held_until(&mut self, slot: Slot, arrival: &Arrival<SimPayload>) -> Option<Duration> {
-        let (now, (slot, _)) = (self.now, self.config.place_of(slot));
+        let now = self.now;
+        let (slot, _) = self.config.place_of(slot);
         let sender = self.network.sender(arrival).map(|sender| self.config.place_of(sender).0);
         // The seats of a node reach each other without its network.
         if sender == Some(slot) && self.config.paths.groups.is_some() {

@@ -51,7 +51,9 @@ impl Gateway {
 impl World {
     /// It prefers to replace a model that has no requests.
     pub(super) fn through_gateway(&mut self, index: usize) -> Result<(), Problem> {
-        let (name, gateway, nodes) = (self.config.name_of(index), &mut self.gateway, &self.nodes);
+        let name = self.config.name_of(index);
+        let gateway = &mut self.gateway;
+        let nodes = &self.nodes;
         let requests = |slot: Slot| nodes[slot].requests.len();
         if gateway.backends.iter().all(|backend| backend.name != name) {
             let settled = gateway.backends.iter_mut().enumerate().filter(|(_, backend)| backend.work.is_none());
@@ -76,14 +78,16 @@ impl World {
 
     pub(super) fn tick_gateway(&mut self) -> Result<(), Problem> {
         for slot in 0..self.nodes.len() {
-            let (backend, paths) = (&mut self.gateway.backends[slot], &self.config.paths);
+            let backend = &mut self.gateway.backends[slot];
+            let paths = &self.config.paths;
             match backend.work {
                 Some(Work::Finishing) if self.nodes[slot].requests.is_empty() => {
                     backend.work = Some(Work::Swapping { end: self.now + paths.unload + paths.load });
                 }
                 Some(Work::Swapping { end }) if end <= self.now => {
                     backend.work = None;
-                    let (name, held) = (backend.name, std::mem::take(&mut backend.held));
+                    let name = backend.name;
+                    let held = std::mem::take(&mut backend.held);
                     self.replace_instance(slot, Some(name), Default::default());
                     held.into_iter().try_for_each(|index| self.send_to_engine(index, slot))?;
                 }

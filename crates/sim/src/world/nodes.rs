@@ -35,11 +35,13 @@ impl World {
 
     /// Returns `None` unless the node runs and has a request path.
     fn with_path<T>(&mut self, slot: Slot, act: impl FnOnce(&mut Path, &mut Context<'_>) -> T) -> Option<T> {
-        let (further, oldest_checkpoint) =
-            (self.config.further_slots(slot), self.trainer.oldest_checkpoint(self.config.paths.training));
+        let further = self.config.further_slots(slot);
+        let oldest_checkpoint = self.trainer.oldest_checkpoint(self.config.paths.training);
         let (nodes, seats) = self.nodes.split_at_mut(further.start);
-        let (node, seats) = (&mut nodes[slot], seats[..further.len()].iter_mut());
-        let (instance, further) = (node.instance.as_mut()?, seats.map_while(|it| it.instance.as_mut()).collect());
+        let node = &mut nodes[slot];
+        let seats = seats[..further.len()].iter_mut();
+        let instance = node.instance.as_mut()?;
+        let further = seats.map_while(|it| it.instance.as_mut()).collect();
         let mut cx = Context { now: self.now, config: &self.config, instance, further, oldest_checkpoint };
         Some(act(node.path.as_mut()?, &mut cx))
     }
@@ -115,7 +117,9 @@ impl World {
     }
 
     fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), Problem> {
-        let (slot, now, rng) = (slot_of_instance(from), self.now, &mut self.rng);
+        let slot = slot_of_instance(from);
+        let now = self.now;
+        let rng = &mut self.rng;
         match action {
             SimAction::Dial { to, port, ask } => {
                 let there = to.filter(|to| self.nodes.get(*to).is_some_and(|node| node.instance.is_some()));
@@ -207,9 +211,12 @@ impl World {
         (name, grant): (Option<usize>, Grant),
         earlier: Option<Instance>,
     ) -> &mut Instance {
-        let (seed, owner) = (self.rng.random(), &self.nodes[self.config.place_of(slot).0]);
+        let seed = self.rng.random();
+        let owner = &self.nodes[self.config.place_of(slot).0];
         let seat_of = owner.instance.as_ref().filter(|_| self.config.place_of(slot).1 > 0).map(|it| it.id.node());
-        let (disk, device, node) = (owner.disk.clone(), owner.device.clone(), &mut self.nodes[slot]);
+        let disk = owner.disk.clone();
+        let device = owner.device.clone();
+        let node = &mut self.nodes[slot];
         (node.life, node.rows) = (node.life + 1, 0);
         if earlier.is_none() {
             (node.tick, node.timer) = (None, None);

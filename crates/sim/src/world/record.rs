@@ -51,7 +51,8 @@ impl World {
 
     /// Call it when a process ends, with its last instance.
     pub(super) fn count_process(&mut self, it: &Instance) {
-        let (control, report) = (it.worker.control.controller().stats(), &mut self.report);
+        let control = it.worker.control.controller().stats();
+        let report = &mut self.report;
         report.loans += control.granted;
         report.refused += control.refused;
         report.lapsed += control.lapsed;

@@ -26,7 +26,8 @@ impl World {
     pub(super) fn route(&mut self, index: usize) -> Result<(), Problem> {
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
-        let (model, setup) = (job.model, self.config.setup_of_job(index));
+        let model = job.model;
+        let setup = self.config.setup_of_job(index);
         if tokens > self.config.max_model_len.min(self.longest_anywhere(index) as u64) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
@@ -34,7 +35,8 @@ impl World {
         }
         let block_tokens = setup.cost.block_tokens;
         let prompt = job.tokens(index as u64);
-        let (output, chain) = (self.oracle.output(job, &prompt), setup.features.names(job, &prompt, block_tokens));
+        let output = self.oracle.output(job, &prompt);
+        let chain = setup.features.names(job, &prompt, block_tokens);
         let chain = chain.unwrap_or_else(|| self.oracle.names(job, &prompt, block_tokens));
         // The last prompt token is always computed.
         let names = &chain.names()[..((job.prompt - 1) / block_tokens) as usize];
@@ -93,7 +95,8 @@ impl World {
     }
 
     fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), Problem> {
-        let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
+        let id = self.sent.len() as u64;
+        let job = &self.config.jobs[index];
         let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id.node();
         let job = DispatchJob {
             is_further_choice: false,
@@ -194,7 +197,8 @@ impl World {
 
     /// Every fifth client stops reading for a while, after some of its tokens.
     fn read_slowly(&mut self, index: usize, tokens: usize) {
-        let (draw, output) = (mix(self.config.seed, index as u64), u64::from(self.config.jobs[index].output));
+        let draw = mix(self.config.seed, index as u64);
+        let output = u64::from(self.config.jobs[index].output);
         if let State::Sent { ingress, id } = self.clients.requests[index].state
             && self.config.paths.has_slow_clients
             && draw.is_multiple_of(5)
@@ -259,9 +263,11 @@ impl World {
     }
 
     fn complete(&mut self, index: usize) -> Result<(), Problem> {
-        let (prompt, wanted) = (self.config.jobs[index].prompt as usize, self.config.jobs[index].output as usize);
+        let prompt = self.config.jobs[index].prompt as usize;
+        let wanted = self.config.jobs[index].output as usize;
         let request = &self.clients.requests[index];
-        let (output, cached) = (request.tokens, request.cached);
+        let output = request.tokens;
+        let cached = request.cached;
         if output < wanted && !(self.config.truncates && prompt + output >= self.longest_anywhere(index)) {
             return self.ended_early(index);
         }

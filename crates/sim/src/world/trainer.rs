@@ -138,7 +138,9 @@ impl World {
             self.trainer.overtaken.extend((!joined.contains(&call.slot)).then(|| (call.key.clone(), call.number)));
         }
         self.trainer.number = self.trainer.number.checked_add(1).ok_or("the trainer's calls never succeed")?;
-        let (number, path, [weights, adapter]) = (self.trainer.number, self.trainer.number.to_string(), keys());
+        let number = self.trainer.number;
+        let path = self.trainer.number.to_string();
+        let [weights, adapter] = keys();
         let change = match update {
             Update::Pause => (Key::Pause, Value::Pause(PauseMode::Wait)),
             Update::Resume => (Key::Pause, Value::None),
@@ -149,8 +151,9 @@ impl World {
         };
         for (slot, known) in called {
             self.trainer.last_call += 1;
-            let (id, key, base) =
-                (self.trainer.last_call, change.0.clone(), known.get(&change.0).confirmed.order.counter);
+            let id = self.trainer.last_call;
+            let key = change.0.clone();
+            let base = known.get(&change.0).confirmed.order.counter;
             self.trainer.calls.insert(id, Call { slot, key, number, base, waited: Duration::ZERO, is_calm });
             self.drive_path(slot, |path, cx| path.update(cx, id, change.clone()))?;
         }
@@ -160,7 +163,8 @@ impl World {
     /// After the faults, the trainer ends a pause, and replaces an adapter that was lost with all the nodes that had it.
     pub(super) fn look_at_cluster(&mut self) -> Result<(), Problem> {
         self.push(self.now + INTERVAL, Event::Trainer);
-        let (state, loaded) = (self.known_state(), Vec::from_iter(self.members().map(|(slot, _)| slot)));
+        let state = self.known_state();
+        let loaded = Vec::from_iter(self.members().map(|(slot, _)| slot));
         for call in self
             .trainer
             .calls
@@ -258,7 +262,8 @@ impl World {
             return Err("a call of the trainer is in progress".into());
         }
         for key in keys() {
-            let (newest, safe) = (number(&state.get(&key).target().value), self.trainer.latest(&key));
+            let newest = number(&state.get(&key).target().value);
+            let safe = self.trainer.latest(&key);
             if self.is_orderly() && Some(newest) < safe && !self.trainer.overtaken.contains(&(key.clone(), newest)) {
                 return Err(format!("the cluster has returned to {key:?} {newest} from {safe:?}").into());
             }

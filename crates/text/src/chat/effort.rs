@@ -38,7 +38,8 @@ impl ChatTemplate {
             self.render_with(&[json!({"role": "user", "content": "a"})], None, true, &Map::from_iter(variables)).ok()
         };
         let is_named = |effort: &str| ['"', '\''].iter().any(|it| self.source().contains(&format!("{it}{effort}{it}")));
-        let (prompts, other) = (EFFORTS.map(render), render(PROBE));
+        let prompts = EFFORTS.map(render);
+        let other = render(PROBE);
         let prints_any = other.as_ref().is_some_and(|prompt| prompt.contains(PROBE));
         // A template may treat all the levels that it does not name as one that it does.
         let has_default = EFFORTS.iter().zip(&prompts).any(|(effort, prompt)| is_named(effort) && *prompt == other);

@@ -50,7 +50,8 @@ pub(super) fn join(items: &Value, separator: Option<&str>, kwargs: Kwargs) -> Re
 
 /// What is not a number becomes the `default`.
 pub(super) fn int(value: &Value, default: Option<Value>) -> Value {
-    let (text, as_float) = (python::str(value), |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite()));
+    let text = python::str(value);
+    let as_float = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
     let number = match value.kind() {
         ValueKind::Bool => Some(value.is_true().into()),
         _ => text.trim().parse::<i64>().ok().or(as_float(text.trim()).map(|it| it as i64)),
@@ -63,7 +64,8 @@ fn rsplit(text: &str, separator: Option<&str>, limit: Option<usize>) -> Vec<Stri
     let mut parts: Vec<&str> = match separator {
         Some(separator) => text.rsplitn(limit, separator).collect(),
         None => {
-            let (mut parts, mut rest) = (Vec::new(), text.trim_end());
+            let mut parts = Vec::new();
+            let mut rest = text.trim_end();
             while !rest.is_empty() && parts.len() + 1 < limit {
                 let at = rest.rfind(char::is_whitespace);
                 let word = at.map_or(0, |at| at + rest[at..].chars().next().map_or(1, char::len_utf8));

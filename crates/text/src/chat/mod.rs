@@ -69,7 +69,8 @@ pub struct TemplateData {
 
 impl ChatTemplate {
     pub fn export(&self) -> TemplateData {
-        let (Shared { source, parts, special, .. }, mut end) = (&*self.shared, 0);
+        let Shared { source, parts, special, .. } = &*self.shared;
+        let mut end = 0;
         let part = |(name, length): &(String, usize)| {
             end += length;
             (name.clone(), source[end - length..end].to_owned())
@@ -163,7 +164,8 @@ impl ChatTemplate {
         templates: impl Iterator<Item = (&'t str, &'t str)>,
         special: Map<String, Value>,
     ) -> Result<Self> {
-        let (mut source, mut parts) = (String::new(), Vec::new());
+        let mut source = String::new();
+        let mut parts = Vec::new();
         let mut environment = Environment::new();
         environment.set_fuel(Some(FUEL));
         let syntax = SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build();

@@ -168,7 +168,8 @@ fn rewrite_format(side: &[&str]) -> String {
     };
     match at.map(|at| (&side[..at], &side[at + 1..])) {
         Some((text, values)) if is_string_literal(text) => {
-            let (text, values) = (text.concat(), values.concat());
+            let text = text.concat();
+            let values = values.concat();
             let bare = values.trim();
             let tuple = bare.strip_prefix('(').and_then(|bare| bare.strip_suffix(')'));
             let values = tuple.filter(|inner| inner.contains(',')).unwrap_or(bare);

@@ -103,10 +103,13 @@ pub(super) fn strftime_utc(format: &str, now: SystemTime) -> String {
         "December",
     ];
     let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     let (year, month, day) = civil(days);
-    let (weekday, month_name) = (DAYS[((days + 4) % 7) as usize], MONTHS[month as usize - 1]);
-    let (hour, minute) = (second / 3600, second / 60 % 60);
+    let weekday = DAYS[((days + 4) % 7) as usize];
+    let month_name = MONTHS[month as usize - 1];
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
     let mut out = String::new();
     let mut chars = format.chars();
     while let Some(c) = chars.next() {
@@ -146,7 +149,8 @@ pub(super) fn strftime_utc(format: &str, now: SystemTime) -> String {
 fn civil(days: u64) -> (u64, u64, u64) {
     // Start years in March, so that the leap day comes last. The calendar repeats every 400 years.
     let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day = days % 146_097;
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;

@@ -14,7 +14,8 @@ fn renders_as_transformers_does() {
     let cases = golden["cases"].as_array().unwrap();
     assert!(cases.len() >= 36);
     for case in cases {
-        let (template, chat) = (case["template"].as_str().unwrap(), case["chat"].as_str().unwrap());
+        let template = case["template"].as_str().unwrap();
+        let chat = case["chat"].as_str().unwrap();
         let source = golden["templates"][template].as_str().unwrap();
         let messages = golden["chats"][chat].as_array().unwrap();
         let tools = case["tools"].as_bool().unwrap().then(|| golden["tools"].as_array().unwrap().as_slice());

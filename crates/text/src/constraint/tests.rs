@@ -66,7 +66,8 @@ fn allows(compiler: &GrammarCompiler, form: &Form, output: &str) -> bool {
 
 #[test]
 fn a_referenced_base_can_be_extended() {
-    let (compiler, base) = (toy::open(None).1, json!({"$ref": "#/$defs/alias"}));
+    let compiler = toy::open(None).1;
+    let base = json!({"$ref": "#/$defs/alias"});
     let named = json!({"type": "object", "properties": {"name": {"type": "null"}}, "required": ["name"]});
     let aged = json!({"properties": {"age": {"type": "integer"}}, "required": ["age"]});
     for (mut schema, is_open) in [
@@ -103,7 +104,8 @@ fn the_bounds_of_machine_types_and_keywords_that_are_off_compile() {
 
 #[test]
 fn a_word_of_a_gbnf_grammar_may_begin_like_a_keyword() {
-    let (compiler, grammar) = (toy::open(None).1, Form::Grammar(r#"root ::= "not " root | [a-z]+ "!"{0,0}"#.into()));
+    let compiler = toy::open(None).1;
+    let grammar = Form::Grammar(r#"root ::= "not " root | [a-z]+ "!"{0,0}"#.into());
     let allowed = ["note", "no", "not note", "not ", "note!"].map(|it| allows(&compiler, &grammar, it));
     assert_eq!(allowed, [true, true, true, false, false]);
 }

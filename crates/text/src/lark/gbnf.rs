@@ -64,7 +64,8 @@ impl Grammar {
     /// In post-order, without the children of nodes that it does not `enter`.
     fn reachable(&self, enter: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
         let visit = move |id: NodeId| (id, if enter(id) { self.nodes[id].children() } else { &[] }.iter());
-        let (mut path, mut is_seen) = (vec![visit(self.root)], vec![false; self.nodes.len()]);
+        let mut path = vec![visit(self.root)];
+        let mut is_seen = vec![false; self.nodes.len()];
         is_seen[self.root] = true;
         std::iter::from_fn(move || {
             while let Some(&child) = path.last_mut()?.1.next() {
@@ -123,7 +124,8 @@ impl Writer<'_> {
 
     /// The parser has limited the nesting within a rule.
     fn expression(&mut self, id: NodeId, level: Level, place: Place) -> String {
-        let (grammar, begins_terminal) = (self.grammar, level == Level::Rule && self.is_terminal[id]);
+        let grammar = self.grammar;
+        let begins_terminal = level == Level::Rule && self.is_terminal[id];
         let mut list = |parts: &[NodeId], place, separator| {
             parts.iter().map(|part| self.expression(*part, level, place)).collect::<Vec<_>>().join(separator)
         };

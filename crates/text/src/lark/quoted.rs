@@ -52,7 +52,8 @@ impl TextGrammar {
             return Err(Problem(format!("it has {} bytes; at most {MAX_GRAMMAR} are allowed", source.len())));
         }
         let tokens = tokenize(source)?;
-        let (is_regular, mut meter) = (is_regular(&tokens), RegexMeter::default());
+        let is_regular = is_regular(&tokens);
+        let mut meter = RegexMeter::default();
         for token in &tokens {
             if let Token::Regex(regex) = token {
                 meter.measure(regex)?;
@@ -107,7 +108,9 @@ enum Token<'a> {
 }
 
 fn tokenize(source: &str) -> Result<Vec<Token<'_>>, Problem> {
-    let (mut tokens, mut rest, mut starts_line) = (Vec::new(), source, true);
+    let mut tokens = Vec::new();
+    let mut rest = source;
+    let mut starts_line = true;
     while let Some(first) = rest.chars().next() {
         let line = &rest[..rest.find('\n').unwrap_or(rest.len())];
         let mut len = first.len_utf8();
@@ -156,7 +159,8 @@ fn import<'a>(operand: &'a str, tokens: &mut Vec<Token<'a>>) -> Result<(), Probl
     let names = operand.strip_prefix("common").ok_or("only terminals of `common` can be imported")?;
     for item in names.trim_matches([' ', '.', '(', ')']).split(',') {
         let (name, alias) = item.split_once("->").unwrap_or((item, item));
-        let (name, alias) = (name.trim(), alias.trim());
+        let name = name.trim();
+        let alias = alias.trim();
         match COMMON.iter().find(|(common, _)| *common == name) {
             Some((_, regex)) => {
                 tokens.extend([Token::Definition(alias), Token::Other(":"), Token::Regex((*regex).into())])
@@ -170,7 +174,8 @@ fn import<'a>(operand: &'a str, tokens: &mut Vec<Token<'a>>) -> Result<(), Probl
 
 /// Whether the rules can be terminals: none is recursive or has attributes, and nothing is ignored between them.
 fn is_regular(tokens: &[Token<'_>]) -> bool {
-    let (mut uses, mut current) = (BTreeMap::<&str, Vec<&str>>::new(), "");
+    let mut uses = BTreeMap::<&str, Vec<&str>>::new();
+    let mut current = "";
     for (index, token) in tokens.iter().enumerate() {
         match token {
             Token::Definition(name) if matches!(tokens.get(index + 1), Some(Token::Other(":" | " "))) => current = name,

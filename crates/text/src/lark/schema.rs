@@ -98,7 +98,8 @@ pub fn rewritten(root: &Value) -> Value {
 
 /// Gives `root` the form that the grammar is compiled from.
 pub(super) fn prepare(root: &mut Value) {
-    let (mut bases, mut seen) = (Vec::new(), HashSet::new());
+    let mut bases = Vec::new();
+    let mut seen = HashSet::new();
     find_bases(root, false, &mut bases);
     while let Some(reference) = bases.pop() {
         let path = local_path(root, &reference).filter(|path| seen.insert((*path).to_owned()));

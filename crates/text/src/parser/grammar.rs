@@ -113,7 +113,8 @@ impl ToolCallFormat {
             }))
         };
         let name = |before: &str, after: &str| literal(&format!("{before}{}{after}", tool.name));
-        let (close, function) = (|| marker(self.closing()), name("\n<function=", ">\n"));
+        let close = || marker(self.closing());
+        let function = name("\n<function=", ">\n");
         match self {
             Self::Hermes => (format!("\"\\n\" {} \"\\n\" {}", object("arguments"), close()), String::new()),
             Self::Llama => (object("parameters"), String::new()),
@@ -124,7 +125,8 @@ impl ToolCallFormat {
             }
             Self::Gemma if tool.strict => {
                 if let Some(input) = &tool.input {
-                    let (head, quote) = (name("call:", &format!("{{{}:", Tool::INPUT)), marker(gemma::QUOTE));
+                    let head = name("call:", &format!("{{{}:", Tool::INPUT));
+                    let quote = marker(gemma::QUOTE);
                     return (format!("{head} {quote} {} \"}}\" {}", input.followed_by(&quote), close()), String::new());
                 }
                 let mut builder = gemma::GrammarBuilder::new(&tool.parameters, marker(gemma::QUOTE), rule.to_owned());

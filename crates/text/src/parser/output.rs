@@ -109,7 +109,8 @@ impl OutputParser {
 
     /// Consumes the start of `text`, or changes the state. Returns false if more text is needed.
     fn step(&mut self, text: &mut &str, end: End, parts: &mut Vec<Part>) -> bool {
-        let ((start, stop), label) = (self.reasoning_mode.markers(), self.reasoning_mode.label());
+        let (start, stop) = self.reasoning_mode.markers();
+        let label = self.reasoning_mode.label();
         // A model may repeat a marker, or write only the one that ends the reasoning.
         let (markers, otherwise) = match self.state {
             State::Reasoning => return self.reasoning(text, end, parts),
@@ -149,7 +150,8 @@ impl OutputParser {
     }
 
     fn reasoning(&mut self, text: &mut &str, end: End, parts: &mut Vec<Part>) -> bool {
-        let (stop, interruption) = (self.reasoning_mode.markers().1, self.reasoning_mode.interruption());
+        let stop = self.reasoning_mode.markers().1;
+        let interruption = self.reasoning_mode.interruption();
         let markers = Vec::from_iter([stop].into_iter().chain(interruption.or(self.early_call)));
         let Some((at, marker)) = scan::find_first(text, &markers) else {
             let waiting = if end == End::Open { scan::longest_overlap(text, &markers) } else { 0 };
@@ -186,7 +188,8 @@ impl OutputParser {
             self.state = State::EarlyCall { checked: text.len() - waiting, closed };
             return false;
         }
-        let (held, calls) = (&text[..closed.unwrap_or(text.len())], self.calls.as_mut().expect("a call has begun"));
+        let held = &text[..closed.unwrap_or(text.len())];
+        let calls = self.calls.as_mut().expect("a call has begun");
         match if end == End::Complete && !has_answer { calls.end_of_prose(held) } else { held.len() } {
             0 => {
                 calls.push(held, end, parts);

@@ -37,7 +37,8 @@ impl ReasoningSplitter {
 
     /// Returns what `text` adds to the preamble and to the answer.
     pub fn push(&mut self, text: &str) -> (String, String) {
-        let (mut preamble, mut rest) = (String::new(), text.chars());
+        let mut preamble = String::new();
+        let mut rest = text.chars();
         while let Some(parser) = &mut self.parser
             && let Some(c) = rest.next()
         {

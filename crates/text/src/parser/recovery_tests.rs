@@ -11,14 +11,17 @@ const QUOTE: &str = "<|\"|>";
 
 /// The tool `f` takes the strings `a` and `b`, the number `n` and the list `l`.
 fn config(format: F) -> ParserConfig {
-    let (text, list) = (json!({"type": "string"}), json!({"type": "array"}));
+    let text = json!({"type": "string"});
+    let list = json!({"type": "array"});
     let parameters = json!({"properties": {"a": text, "b": text, "n": {"type": "integer"}, "l": list}});
     ParserConfig { tools: [Tool { name: "f".into(), parameters, ..Tool::default() }].into(), ..config_for(format) }
 }
 
 /// A call of `f` with the string `a`, and `n` = 2.
 fn call(format: F, a: &str) -> String {
-    let (opening, closing, quoted) = (format.opening(), format.closing(), Value::from(a));
+    let opening = format.opening();
+    let closing = format.closing();
+    let quoted = Value::from(a);
     let arguments = format!("{{\"a\": {quoted}, \"n\": 2}}");
     let object = format!("{{\"name\": \"f\", \"arguments\": {arguments}}}");
     let inner = match format {
@@ -109,7 +112,8 @@ fn a_call_of_a_known_tool_needs_no_opening_marker() {
 #[test]
 fn a_call_in_the_reasoning_counts_unless_an_answer_follows() {
     for format in FORMATS {
-        let (config, draft) = (thinking(format), format!("Hm.\n{}", call(format, "x")));
+        let config = thinking(format);
+        let draft = format!("Hm.\n{}", call(format, "x"));
         check(&config, &draft, "", "Hm.", &[of("x")]);
         check(&config, &format!("{draft}</think>\n"), "", "Hm.", &[of("x")]);
         check(&config, &format!("{draft}</think>{}", call(format, "y")), "", &draft, &[of("y")]);
@@ -124,7 +128,8 @@ fn a_call_in_the_reasoning_counts_unless_an_answer_follows() {
 
 #[test]
 fn a_prompt_may_end_inside_the_reasoning() {
-    let (think, gemma) = (format::THINK, format::GEMMA);
+    let think = format::THINK;
+    let gemma = format::GEMMA;
     for (markers, prompt, continued, is_open) in [
         (gemma, "<|channel>thought\n", "", true),
         (gemma, "<|channel>thought\n<channel|>", "", false),
@@ -249,7 +254,9 @@ fn a_call_that_is_cut_off_is_never_completed() {
 fn a_long_value_is_streamed_as_it_arrives() {
     let value = "fn f() { a < b }\n".repeat(20_000);
     for format in FORMATS {
-        let (output, mut parser, mut streamed) = (call(format, &value), OutputParser::new(&config(format)), 0);
+        let output = call(format, &value);
+        let mut parser = OutputParser::new(&config(format));
+        let mut streamed = 0;
         for (at, c) in output.char_indices() {
             for part in parser.push(c.encode_utf8(&mut [0; 4])) {
                 streamed += if let Part::Arguments(more) = part { more.len() } else { 0 };

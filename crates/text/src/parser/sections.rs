@@ -87,7 +87,8 @@ impl CallSyntax {
             }
         }
         let Some((name, after)) = rest.split_once(self.after_name.trim()) else { return Head::Incomplete };
-        let (mut name, after) = (name.trim(), after.trim_start());
+        let mut name = name.trim();
+        let after = after.trim_start();
         if self.has_id {
             name = name.strip_prefix(KIMI_NAMESPACE).unwrap_or(name);
             name = name.rsplit_once(':').map_or(name, |(name, _)| name);
@@ -109,7 +110,8 @@ impl CallSyntax {
             true => format!("{} /[0-9]{{1,5}}/", literal(&format!("{KIMI_NAMESPACE}{}:", tool.name))),
             false => literal(&tool.name),
         };
-        let (before, after) = (terminals(self.before_name), terminals(&[self.after_name]));
+        let before = terminals(self.before_name);
+        let after = terminals(&[self.after_name]);
         format!("{before} {name} {after} {} {}", tool.json_arguments(), terminals(&[self.after_arguments, self.end]))
     }
 

@@ -10,7 +10,9 @@ pub(super) fn parse(config: &ParserConfig, pieces: &[&str]) -> (String, String, 
     let mut parser = OutputParser::new(config);
     let mut parts: Vec<Part> = pieces.iter().flat_map(|piece| parser.push(piece)).collect();
     parts.extend(parser.finish(End::Complete));
-    let (mut text, mut reasoning, mut calls) = (String::new(), String::new(), Vec::<(String, String)>::new());
+    let mut text = String::new();
+    let mut reasoning = String::new();
+    let mut calls = Vec::<(String, String)>::new();
     for part in parts {
         match part {
             Part::Text(more) => text += &more,
@@ -283,7 +285,8 @@ const DSML_V4_CALLS: &str = "\n\n<@tool_calls>\n<@invoke name=\"f\">\n\
 fn deepseek_v4_may_call_tools_without_closing_its_reasoning() {
     let config =
         ParserConfig { reasoning_mode: ReasoningMode::Open(format::THINK), ..config_for(ToolCallFormat::DsmlV4) };
-    let (output, calls) = (dsml(DSML_V4_CALLS), [("f", json!({"x": "杭州"})), ("g", json!({}))]);
+    let output = dsml(DSML_V4_CALLS);
+    let calls = [("f", json!({"x": "杭州"})), ("g", json!({}))];
     check(&config, &format!("Hm.</think>I look.{output}"), "I look.", "Hm.", &calls);
     check(&config, &format!("Hm.{output}"), "", "Hm.", &calls);
     let constrained = ParserConfig { tools: [strict(json!({}))].into(), ..config };
@@ -359,7 +362,8 @@ fn optional_strict_calls_must_match_their_schema() {
             let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true, input: None }];
             let config =
                 ParserConfig { reasoning_mode: mode, tools: tools.into(), strict_auto: true, ..config_for(format) };
-            let (right, wrong) = (call.replace('#', "12"), call.replace('#', "\"a\""));
+            let right = call.replace('#', "12");
+            let wrong = call.replace('#', "\"a\"");
             let allowed = grammars.accepts(&config, None, ["\nPlain text, <b> and more.", &right, &wrong]);
             assert_eq!(allowed, [true, true, false], "{format:?} {mode:?}");
             if !matches!(format, ToolCallFormat::Llama | ToolCallFormat::Python | ToolCallFormat::NameLine) {
@@ -616,7 +620,8 @@ fn the_answer_is_split_from_the_reasoning_however_the_output_arrives() {
         let output = format!("{preamble}{answer}");
         for (at, _) in output.char_indices() {
             let mut splitter = ReasoningSplitter::new(Some(config));
-            let (first, second) = (splitter.push(&output[..at]), splitter.push(&output[at..]));
+            let first = splitter.push(&output[..at]);
+            let second = splitter.push(&output[at..]);
             assert_eq!(
                 (first.0 + &second.0, first.1 + &second.1 + &splitter.finish()),
                 (preamble.into(), answer.into())

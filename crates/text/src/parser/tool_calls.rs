@@ -53,7 +53,8 @@ enum Reader {
 impl ToolCallParser {
     pub(super) fn new(format: ToolCallFormat, tools: &Arc<[Tool]>, parallel: bool) -> Self {
         let (space, held) = Default::default();
-        let (tools, state) = (tools.clone(), State::Text(true));
+        let tools = tools.clone();
+        let state = State::Text(true);
         Self { format, tools, parallel, call_count: 0, space, held, is_in_code: false, state }
     }
 
@@ -86,8 +87,10 @@ impl ToolCallParser {
 
     /// Where the part of a complete `output` begins that has only calls.
     pub(super) fn end_of_prose(&self, output: &str) -> usize {
-        let (mut trial, mut parts) = (Self::new(self.format, &self.tools, true), Vec::new());
-        let (mut read, mut prose) = (0, 0);
+        let mut trial = Self::new(self.format, &self.tools, true);
+        let mut parts = Vec::new();
+        let mut read = 0;
+        let mut prose = 0;
         for next in output.match_indices(self.format.opening()).map(|(at, _)| at).chain([output.len()]) {
             trial.push(&output[read..next], if next == output.len() { End::Complete } else { End::Open }, &mut parts);
             if parts.drain(..).any(|part| matches!(part, Part::Text(_))) {
@@ -113,7 +116,8 @@ impl ToolCallParser {
                 if !has_ended && end == End::Open {
                     return false;
                 }
-                let (start, at) = (*start, *at);
+                let start = *start;
+                let at = *at;
                 match arguments::parse_whole(&text[start..at]) {
                     Some((name, arguments)) => {
                         self.begin_call(name, parts);
@@ -124,7 +128,8 @@ impl ToolCallParser {
                 }
             }
             State::Arguments(reader, tool) => {
-                let (tool, mut json) = (tool.map(|index| &self.tools[index]), String::new());
+                let tool = tool.map(|index| &self.tools[index]);
+                let mut json = String::new();
                 let progress = match reader {
                     Reader::Json(scanner) => scanner.copy(text, &mut json),
                     Reader::Tags(reader) => reader.feed(text, end, tool, &mut json),

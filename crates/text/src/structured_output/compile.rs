@@ -45,7 +45,8 @@ static SLOT_FREED: Condvar = Condvar::new();
 impl Slot {
     /// `None` if compilations that have exceeded their time keep all slots.
     fn take() -> Option<Self> {
-        let (slots, taken) = (compilations(), SLOTS_TAKEN.lock().unwrap_or_else(PoisonError::into_inner));
+        let slots = compilations();
+        let taken = SLOTS_TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = SLOT_FREED.wait_timeout_while(taken, 2 * MAX_COMPILE_TIME, |taken| *taken >= slots);
         let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
         (*taken < slots).then(|| {
@@ -72,7 +73,8 @@ pub(super) fn run(grammar: Arc<str>, vocabulary: Arc<Vocabulary>) -> Result<Resu
     if grammar.len() > MAX_GRAMMAR {
         return Ok(Err(Bound::Bytes.into()));
     }
-    let (slot, (sender, result)) = (Slot::take().ok_or(Bound::Busy)?, sync_channel(1));
+    let slot = Slot::take().ok_or(Bound::Busy)?;
+    let (sender, result) = sync_channel(1);
     // After the time limit, the thread keeps its slot until llguidance returns.
     let work = move || {
         let _slot = slot;

@@ -112,7 +112,9 @@ impl<'a> Reader<'a> {
             return Err(Bound::Parentheses);
         }
         self.scopes += 1;
-        let (scope, mut current, mut ends_line) = (self.scopes, Definition::default(), false);
+        let scope = self.scopes;
+        let mut current = Definition::default();
+        let mut ends_line = false;
         while let Some(first) = self.rest.chars().next() {
             if first == '#' || self.rest.starts_with("//") {
                 self.take_while(|c| c != '\n');
@@ -158,7 +160,8 @@ impl<'a> Reader<'a> {
                 Token::Atom(if ignores_case { Extent::sequence(letters) } else { Extent::literal(bytes) })
             }
             '/' => {
-                let (regex, flags) = (self.take_delimited('/'), self.take_while(|c| "imslux".contains(c)));
+                let regex = self.take_delimited('/');
+                let flags = self.take_while(|c| "imslux".contains(c));
                 let regex = if flags.is_empty() { regex.to_owned() } else { format!("(?{flags}){regex}") };
                 Token::Atom(self.regexes.measure(&regex)?)
             }
@@ -214,7 +217,8 @@ impl<'a> Reader<'a> {
     /// Reads what follows a `%`.
     fn directive(&mut self, current: &mut Definition<'a>, nesting: usize) -> Result<Extent, Bound> {
         let mut takes = |name: &str| self.rest.strip_prefix(name).map(|rest| self.rest = rest).is_some();
-        let (is_schema, is_regex) = (takes("json"), takes("regex"));
+        let is_schema = takes("json");
+        let is_regex = takes("regex");
         if is_schema || is_regex || takes("llguidance") {
             let mut values = serde_json::Deserializer::from_str(self.rest).into_iter::<Value>();
             let Some(Ok(value)) = values.next() else {
@@ -245,7 +249,9 @@ struct Inliner<'a, 'b> {
 impl<'a> Inliner<'a, '_> {
     /// Reads `tokens` up to the end of the current group.
     fn choice(&mut self, scope: usize, tokens: &mut std::slice::Iter<'_, Token<'a>>) -> Result<Extent, Bound> {
-        let (mut options, mut parts, mut is_optional) = (Vec::new(), Vec::<Extent>::new(), false);
+        let mut options = Vec::new();
+        let mut parts = Vec::<Extent>::new();
+        let mut is_optional = false;
         while let Some(token) = tokens.next() {
             match *token {
                 Token::TerminalName(name) => parts.push(self.named(scope, name)?),

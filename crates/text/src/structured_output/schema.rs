@@ -64,7 +64,8 @@ impl<'r> Located<'r> {
 
     /// True if the value may be an object with names of the model's choice.
     fn allows_any_names(&self) -> bool {
-        let (schema, kind) = (self.schema, &self.schema["type"]);
+        let schema = self.schema;
+        let kind = &self.schema["type"];
         let may_be_object = kind.is_null() || kind == "object" || self.list("type").iter().any(|it| it == "object");
         let is_open = schema["additionalProperties"] != false || self.map("patternProperties").next().is_some();
         may_be_object && is_open && schema.get("enum").or(schema.get("const")).is_none()
@@ -241,7 +242,8 @@ impl<'r> Walk<'r, '_> {
 
     /// `None` if the pattern is invalid.
     fn search_regex(&mut self, pattern: &str) -> Result<Option<Regex>, Bound> {
-        let (pattern, mut builder) = (regex_to_lark(pattern, "dw"), RegexBuilder::new());
+        let pattern = regex_to_lark(pattern, "dw");
+        let mut builder = RegexBuilder::new();
         self.regexes.measure(&pattern)?;
         Ok(builder.mk_regex_for_serach(&pattern).and_then(|it| builder.into_regex_limited(it, PATTERN_FUEL)).ok())
     }

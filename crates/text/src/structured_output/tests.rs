@@ -191,7 +191,8 @@ fn accepts(compiler: &GrammarCompiler, grammar: &str, text: &str) -> bool {
 
 #[test]
 fn wide_and_deep_grammars_are_followed_to_their_end() {
-    let (compiler, mut random) = (compiler(), ChaCha8Rng::seed_from_u64(1));
+    let compiler = compiler();
+    let mut random = ChaCha8Rng::seed_from_u64(1);
     let mut link = || json!({"anyOf": [reference(random.random_range(0..300)), {"type": "null"}]});
     let linked = |_| json!({"type": "object", "properties": {"a": link(), "b": link(), "c": link()}});
     let labels = Value::from_iter((0..5000).map(|i| format!("label {i}")));
@@ -268,7 +269,8 @@ fn min_properties_is_accepted_where_no_name_can_repeat() {
 
 #[test]
 fn a_grammar_is_compiled_once_for_each_salt() {
-    let (compiler, written) = (compiler(), std::cell::Cell::new(0));
+    let compiler = compiler();
+    let written = std::cell::Cell::new(0);
     let text = || {
         written.set(written.get() + 1);
         Ok("start: /a+/".to_owned())

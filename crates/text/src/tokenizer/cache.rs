@@ -37,7 +37,8 @@ impl PieceCache {
     }
 
     pub fn insert(&mut self, key: blake3::Hash, tokens: Arc<[u32]>) {
-        let (bytes, capacity) = (size_of_val(&*tokens) + ENTRY_BYTES, self.max_bytes / 2);
+        let bytes = size_of_val(&*tokens) + ENTRY_BYTES;
+        let capacity = self.max_bytes / 2;
         if bytes > capacity {
             return;
         }

@@ -108,7 +108,8 @@ impl Encoder {
         let limit = MAX_PIECE.max(context.saturating_mul(MAX_PIECE_PER_TOKEN));
         // The tokens of a text of many rounds are never moved. The pages that they do not reach stay untouched.
         let room = if text.len() > ROUND_BYTES { text.len().min(most_tokens) + MAX_AFFIXES } else { 0 };
-        let (mut ids, mut pieces) = (Vec::with_capacity(room), pipeline.splitter.pieces(text, LENGTHS).peekable());
+        let mut ids = Vec::with_capacity(room);
+        let mut pieces = pipeline.splitter.pieces(text, LENGTHS).peekable();
         while let Some(first) = pieces.next() {
             // Extrapolates from the text before the piece, followed by `tokens` tokens for `bytes` bytes.
             let start = first.end + first.context - first.text.len();
@@ -168,7 +169,8 @@ impl Encoder {
         pipeline: &Pipeline,
         pieces: &[Piece<'_>],
     ) -> impl Iterator<Item = Result<Arc<[u32]>>> + use<> {
-        let (results, next) = (Vec::from_iter(pieces.iter().map(|_| OnceLock::new())), AtomicUsize::new(0));
+        let results = Vec::from_iter(pieces.iter().map(|_| OnceLock::new()));
+        let next = AtomicUsize::new(0);
         let work = || {
             let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
             for index in taken.take_while(|index| *index < pieces.len()) {

@@ -48,8 +48,10 @@ mod tests {
 
     #[test]
     fn threads_beyond_the_permits_wait_and_enter_in_order() {
-        let (gate, entered) = (&Gate::new(2), &Mutex::new(Vec::new()));
-        let (first, _second) = (gate.enter(), gate.enter());
+        let gate = &Gate::new(2);
+        let entered = &Mutex::new(Vec::new());
+        let first = gate.enter();
+        let _second = gate.enter();
         std::thread::scope(|scope| {
             for thread in 0..4 {
                 scope.spawn(move || {

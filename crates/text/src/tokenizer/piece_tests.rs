@@ -159,7 +159,8 @@ fn whole(pipeline: &Pipeline, text: &str) -> Vec<u32> {
 fn compare(name: &str, tokenizer: &Tokenizer, texts: usize) -> (usize, usize) {
     let Shared { json, plain, specials, .. } = &*tokenizer.shared;
     let escaping = EscapingTokenizer::new(json, &plain.inner).unwrap();
-    let (mut rng, mut cuts) = (ChaCha8Rng::seed_from_u64(1), (0, 0));
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut cuts = (0, 0);
     for round in 0..texts {
         let mut text = random_text(&mut rng, 60);
         let pipeline = if round % 4 > 0 {
@@ -238,13 +239,15 @@ fn plain() -> Tokenizer {
 fn measure(tokenizer: &Tokenizer, purpose: Purpose, text: &str) -> (Result<Vec<u32>>, usize, usize) {
     let take = || std::mem::take(&mut *tokenizer.shared.plain.encoded.lock().unwrap());
     take();
-    let (result, lengths) = (tokenizer.encode_for(purpose, text, false), take());
+    let result = tokenizer.encode_for(purpose, text, false);
+    let lengths = take();
     (result, lengths.iter().sum(), lengths.into_iter().max().unwrap_or(0))
 }
 
 #[test]
 fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
-    let (tokenizer, mut rng) = (plain(), ChaCha8Rng::seed_from_u64(2));
+    let tokenizer = plain();
+    let mut rng = ChaCha8Rng::seed_from_u64(2);
     let prompt = |salt| Purpose::Prompt { context: 1 << 20, salt };
     let mut text = random_text(&mut rng, 10_000) + &"the ".repeat(10_000);
     for turn in 0..4 {
@@ -253,7 +256,8 @@ fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
         assert_eq!(ids.unwrap(), whole(&tokenizer.shared.plain, &text));
         assert!(if turn == 0 { encoded > text.len() / 2 } else { encoded < 5000 }, "turn {turn}: {encoded} bytes");
     }
-    let (count, other) = (|salt| counting(10, salt), Salt::NONE.with(b"other"));
+    let count = |salt| counting(10, salt);
+    let other = Salt::NONE.with(b"other");
     let encoded = |purpose| measure(&tokenizer, purpose, &text).1;
     let all = measure(&plain(), prompt(Salt::NONE), &text).1;
     assert_eq!([prompt(Salt::NONE), count(Salt::NONE), count(other), prompt(other)].map(encoded), [0, 0, all, 0]);
@@ -263,7 +267,8 @@ fn a_turn_encodes_only_what_is_new_and_only_with_the_same_salt() {
 #[test]
 fn threads_encode_the_missing_pieces_of_a_long_text_in_order() {
     let tokenizer = plain().with(|shared| shared.encoder = Encoder::new(4));
-    let (mut rng, purpose) = (ChaCha8Rng::seed_from_u64(3), counting(10, Salt::NONE));
+    let mut rng = ChaCha8Rng::seed_from_u64(3);
+    let purpose = counting(10, Salt::NONE);
     let parts = Vec::from_iter((0..6).map(|_| "<s>".to_owned() + &random_text(&mut rng, 40_000)));
     for text in [[1, 3].map(|at| &*parts[at]).concat(), parts.concat()] {
         assert_eq!(tokenizer.encode_for(purpose, &text, false).unwrap(), whole(&tokenizer.shared.plain, &text));
@@ -280,9 +285,11 @@ fn a_pattern_keeps_its_limit_on_digits() {
 
 #[test]
 fn escaped_and_plain_texts_do_not_share_cached_pieces() {
-    let (tokenizer, purpose) = (plain(), Purpose::Prompt { context: 1 << 20, salt: Salt::NONE });
+    let tokenizer = plain();
+    let purpose = Purpose::Prompt { context: 1 << 20, salt: Salt::NONE };
     // One piece, with the same bytes in both cases.
-    let (text, special) = ("</s>".to_owned() + &"the ".repeat(200), tokenizer.token_id("</s>").unwrap());
+    let text = "</s>".to_owned() + &"the ".repeat(200);
+    let special = tokenizer.token_id("</s>").unwrap();
     assert!(tokenizer.encode_for(purpose, &text, false).unwrap().contains(&special));
     assert!(!tokenizer.encode_marked(purpose, &tokenizer.escaper(&[]).mark(&text), false).unwrap().contains(&special));
 }
@@ -309,7 +316,8 @@ fn counting(context: usize, salt: Salt) -> Purpose<'static> {
 
 #[test]
 fn nothing_is_counted_for_a_client_that_has_gone() {
-    let (tokenizer, has_gone) = (plain(), &AtomicBool::new(true));
+    let tokenizer = plain();
+    let has_gone = &AtomicBool::new(true);
     let purpose = Purpose::Count { context: 10, salt: Salt::NONE, has_gone };
     assert!(tokenizer.encode_for(purpose, &"some words ".repeat(1000), false).is_err());
     assert!(tokenizer.shared.plain.encoded.lock().unwrap().is_empty());

@@ -98,7 +98,8 @@ impl Splitter {
 
     pub fn pieces<'a>(&'a self, text: &'a str, lengths: Lengths) -> impl Iterator<Item = Piece<'a>> {
         let mut tokens = self.added.find_iter(text).peekable();
-        let (mut start, mut context) = (0, 0);
+        let mut start = 0;
+        let mut context = 0;
         std::iter::from_fn(move || {
             if start == text.len() {
                 return None;
@@ -137,7 +138,8 @@ impl Splitter {
 
 impl Rule {
     fn new(fields: &Value, normalizers: &[&Value]) -> Self {
-        let (model, splits) = (&fields["model"], steps(&fields["pre_tokenizer"], "pretokenizers"));
+        let model = &fields["model"];
+        let splits = steps(&fields["pre_tokenizer"], "pretokenizers");
         let piece_normalizer = Some(&fields["piece_normalizer"]).filter(|step| !step.is_null());
         let symbols = if model["byte_level"] == true {
             let is_words = |step: &&Value| splits_by(step, &patterns::WORDS);
@@ -176,7 +178,8 @@ impl Rule {
             && model["ignore_merges"] != true
             && !["continuing_subword_prefix", "end_of_word_suffix"].iter().any(has_affix);
         let Some(symbols) = symbols.filter(|_| only_merges) else { return Self::Never };
-        let (mut alphabet, mut joined) = (HashSet::new(), HashSet::new());
+        let mut alphabet = HashSet::new();
+        let mut joined = HashSet::new();
         for (token, _) in definition::vocabulary(fields) {
             alphabet.extend(token.parse::<char>());
             joined.extend(token.chars().zip(token.chars().skip(1)));

@@ -72,7 +72,8 @@ fn tiktoken_merges_by_rank() {
     };
     let tokens = (0..=255u8).map(|byte| vec![byte]).chain(["bc", "ab", "bcd", "xyz"].map(Vec::from));
     let line = |(rank, token)| format!("{} {rank}\n", base64::engine::general_purpose::STANDARD.encode(token));
-    let (ranks, kimi) = (tokens.enumerate().map(line).collect::<String>(), "tokenization_kimi.TikTokenTokenizer");
+    let ranks = tokens.enumerate().map(line).collect::<String>();
+    let kimi = "tokenization_kimi.TikTokenTokenizer";
     let tokenizer = open(&ranks, kimi).unwrap().unwrap();
     // No merge leads to `xyz`, so it is found only as a whole word.
     let ids = tokenizer.encode("abcd<t>xyz[EOS]xyzz", true).unwrap();

@@ -14,7 +14,8 @@ pub(super) struct Vocabulary {
 impl Vocabulary {
     /// Of several `tokens` with one id, the last counts.
     pub fn new<'a>(mapping: ByteMapping, tokens: impl Iterator<Item = (&'a str, usize)>) -> Self {
-        let (mut bytes, mut spans) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut spans = Vec::new();
         for (token, id) in tokens {
             let start = bytes.len() as u32;
             mapping.append_bytes(token, &mut bytes);

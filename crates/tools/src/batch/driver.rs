@@ -109,7 +109,8 @@ pub async fn run(plan: &mut BatchPlan, backend: Arc<dyn Backend>, settings: Sett
     plan.progress.start();
     let mut driver =
         Driver { plan, backend, settings, tasks: JoinSet::new(), bytes_in_flight: 0, failing_since: None, noted: None };
-    let (mut ticks, mut synced) = (tokio::time::interval(Duration::from_millis(250)), Instant::now());
+    let mut ticks = tokio::time::interval(Duration::from_millis(250));
+    let mut synced = Instant::now();
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while driver.plan.pending.peek_key().is_some() || !driver.tasks.is_empty() {
         let has_capacity =
@@ -281,7 +282,8 @@ impl Driver<'_> {
 pub fn classify(reply: Reply) -> Result<(Response, ResponseBody), Failure> {
     let (head, bytes) = reply.into_parts();
     let text_of = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let (status, mut body) = (head.status.as_u16(), str::from_utf8(&bytes).unwrap_or_default().to_owned());
+    let status = head.status.as_u16();
+    let mut body = str::from_utf8(&bytes).unwrap_or_default().to_owned();
     let mut parsed = serde_json::from_str::<ResponseBody>(&body);
     let page = || format!("the server returned {} without a JSON object{}", head.status, excerpt(&bytes));
     // Of a web server's errors, only this one is certain to be about the request.

@@ -100,8 +100,10 @@ impl Input {
 
 fn transcode(mut file: File, encoding: &'static Encoding, scratch: &Path) -> anyhow::Result<File> {
     io::Seek::rewind(&mut file)?;
-    let (mut reader, mut writer) = (BufReader::new(file), BufWriter::new(tempfile::tempfile_in(scratch)?));
-    let (mut decoder, mut text) = (encoding.new_decoder(), vec![0; 32 << 10]);
+    let mut reader = BufReader::new(file);
+    let mut writer = BufWriter::new(tempfile::tempfile_in(scratch)?);
+    let mut decoder = encoding.new_decoder();
+    let mut text = vec![0; 32 << 10];
     loop {
         let bytes = reader.fill_buf()?;
         let last = bytes.is_empty();

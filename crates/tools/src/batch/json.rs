@@ -42,7 +42,9 @@ pub fn to_lines(file: &File, scratch: &Path) -> anyhow::Result<Option<File>> {
     values.try_for_each(|value| value.map(drop)).with_context(|| format!("the file is {kind} with an error"))?;
 
     let mut lines = BufWriter::new(tempfile::tempfile_in(scratch)?);
-    let (mut nesting, mut in_array, mut is_line_empty) = (Nesting::default(), false, true);
+    let mut nesting = Nesting::default();
+    let mut in_array = false;
+    let mut is_line_empty = true;
     for byte in from_start(file)?.bytes() {
         let byte = byte?;
         // Whether the byte is part of a request, and whether it ends one.
@@ -101,7 +103,8 @@ mod tests {
 
     #[test]
     fn arrays_and_indented_objects_become_lines() {
-        let (first, second) = (r#"{"a":"], \"}\\","b":[1,{}]}"#, r#"{"c":0.10}"#);
+        let first = r#"{"a":"], \"}\\","b":[1,{}]}"#;
+        let second = r#"{"c":0.10}"#;
         let expected = Some(format!("{first}\n{second}\n"));
         assert_eq!(lines(&format!("\u{feff} [\r\n {first} ,\n{second}\n]\n")).unwrap(), expected);
         assert_eq!(lines(&format!("{{\n {}\n\n{second}", &first[1..])).unwrap(), expected);

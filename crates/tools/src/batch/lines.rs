@@ -68,7 +68,8 @@ mod tests {
     fn blank_lines_are_counted_and_long_lines_are_not_kept() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"\xef\xbb\xbf\r\na\r\n \n0123456789\n\xef\xbb\xbfb").unwrap();
-        let (mut lines, mut found) = (Lines::new(&file, 8).unwrap(), Vec::new());
+        let mut lines = Lines::new(&file, 8).unwrap();
+        let mut found = Vec::new();
         while let Some((Span { number, offset, len }, line)) = lines.next().unwrap() {
             found.push(format!("{number} {offset}+{len} {}", String::from_utf8_lossy(content(line))));
         }

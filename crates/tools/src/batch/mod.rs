@@ -50,7 +50,8 @@ impl BatchPlan {
         let Self { mut output, progress, .. } = self;
         let synced = output.sync();
         drop(output);
-        let (missing, have_all_failed) = (progress.remaining(), progress.have_all_failed());
+        let missing = progress.remaining();
+        let have_all_failed = progress.have_all_failed();
         progress.summarize();
         let ending = ending?;
         synced?;

@@ -34,7 +34,8 @@ impl Output {
         let context = || format!("--output {}", path.display());
         let stream = |file| Self { path: path.into(), file, is_regular: false, len: 0 };
         let duplicate = |descriptor: BorrowedFd<'_>| descriptor.try_clone_to_owned().map(File::from);
-        let (stdout, stderr) = (duplicate(io::stdout().as_fd())?, duplicate(io::stderr().as_fd())?);
+        let stdout = duplicate(io::stdout().as_fd())?;
+        let stderr = duplicate(io::stderr().as_fd())?;
         let is_dash = path == Path::new("-");
         if let Ok(existing) = if is_dash { stdout.metadata() } else { fs::metadata(path) } {
             ensure!(!existing.is_file() || !is_same_file(&existing, input), "--input and --output are the same file");
@@ -173,7 +174,8 @@ fn lock(file: &File) -> bool {
 fn has_only_records(path: &Path) -> bool {
     let scan = || -> io::Result<bool> {
         let file = File::open(path)?;
-        let (mut lines, mut has_records) = (Lines::new(&file, MAX_RECORD_BYTES)?, false);
+        let mut lines = Lines::new(&file, MAX_RECORD_BYTES)?;
+        let mut has_records = false;
         while let Some((span, line)) = lines.next()? {
             if Stored::parse(content(line)).is_err() && !is_torn(span, line) {
                 return Ok(false);

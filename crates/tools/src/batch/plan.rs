@@ -106,7 +106,8 @@ impl BatchPlan {
         let scratch = output.scratch();
         let input = Input::new(&options.input, file, &scratch).with_context(context)?;
 
-        let (mut records_by_id, mut records_by_number) = (Sorter::new(&scratch), Sorter::new(&scratch));
+        let mut records_by_id = Sorter::new(&scratch);
+        let mut records_by_number = Sorter::new(&scratch);
         let mut provenances = RecordedProvenances::default();
         let mut cut_off_models = BTreeSet::new();
         output.scan(|span, stored| {
@@ -115,15 +116,19 @@ impl BatchPlan {
             cut_off_models.extend(stored.provenance.iter().filter(|_| is_cut_off).map(|it| it.model.clone()));
             let added = stored.provenance.iter().try_for_each(|provenance| provenances.add(provenance));
             added.with_context(|| format!("line {} of {}", span.number, options.output.display()))?;
-            let (digest, has_digest) = (stored.digest.unwrap_or(0), stored.digest.is_some().into());
+            let digest = stored.digest.unwrap_or(0);
+            let has_digest = stored.digest.is_some().into();
             let line = OutputLine { span, digest, has_digest, has_failed, is_cut_off: is_cut_off.into() };
             let sorter = if stored.has_custom_id { &mut records_by_id } else { &mut records_by_number };
             Ok(stored.key.map_or(Ok(()), |key| sorter.push(entry(key, line, Vec::new())))?)
         })?;
-        let (records_by_id, records_by_number) = (records_by_id.finish()?, records_by_number.finish()?);
+        let records_by_id = records_by_id.finish()?;
+        let records_by_number = records_by_number.finish()?;
 
-        let (mut lines_by_id, mut lines_by_number) = (Sorter::new(&scratch), Sorter::new(&scratch));
-        let (mut total, mut models) = (0, ModelCounts::default());
+        let mut lines_by_id = Sorter::new(&scratch);
+        let mut lines_by_number = Sorter::new(&scratch);
+        let mut total = 0;
+        let mut models = ModelCounts::default();
         input.scan(|span, line| {
             total += 1;
             let value = InputLine { span, digest: line.digest, duplicate_of: 0 };
@@ -220,7 +225,8 @@ struct Join<'a> {
 
 impl<'a> Join<'a> {
     fn new(options: &'a Options, scratch: &Path) -> Self {
-        let (pending, stale) = (Sorter::new(scratch), Sorter::new(scratch));
+        let pending = Sorter::new(scratch);
+        let stale = Sorter::new(scratch);
         Self { options, pending, stale, kept: RecordCounts::default(), unrelated: 0 }
     }
 
@@ -248,8 +254,9 @@ impl<'a> Join<'a> {
             }
             let record = records.next_with(&key)?.map(|record| record.value);
             if let (Some(first), Some(second)) = (record, records.next_with(&key)?) {
-                let (first, second, path) =
-                    (first.span.number, second.value.span.number, self.options.output.display());
+                let first = first.span.number;
+                let second = second.value.span.number;
+                let path = self.options.output.display();
                 bail!("lines {first} and {second} of {path} have the same custom_id; remove one of them");
             }
             let Some(line) = lines.next_with(&key)? else {

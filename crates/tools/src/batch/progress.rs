@@ -57,7 +57,8 @@ impl Tokens {
     pub fn from_usage(usage: &Value) -> Self {
         let count = |value: &Value| value.as_u64().unwrap_or(0);
         // Anthropic's `input_tokens` excludes the tokens read from and written to the cache.
-        let (read, written) = (count(&usage["cache_read_input_tokens"]), count(&usage["cache_creation_input_tokens"]));
+        let read = count(&usage["cache_read_input_tokens"]);
+        let written = count(&usage["cache_creation_input_tokens"]);
         let cached = |details: &str| count(&usage[details]["cached_tokens"]);
         Self {
             prompt: count(&usage["prompt_tokens"]).max(count(&usage["input_tokens"]) + read + written),
@@ -69,7 +70,9 @@ impl Tokens {
 
 impl Progress {
     pub fn new(total: u64, records: RecordCounts) -> Self {
-        let (now, tokens, bar) = (Instant::now(), Tokens::default(), ProgressBar::hidden());
+        let now = Instant::now();
+        let tokens = Tokens::default();
+        let bar = ProgressBar::hidden();
         Self {
             total,
             records,
@@ -140,7 +143,8 @@ impl Progress {
     fn describe(&self, elapsed: Duration) -> String {
         let Self { total, records: RecordCounts { done, failed, .. }, responses, .. } = *self;
         let seconds = elapsed.as_secs_f64().max(1e-3);
-        let (percent, rate) = (done * 100 / total.max(1), responses as f64 / seconds);
+        let percent = done * 100 / total.max(1);
+        let rate = responses as f64 / seconds;
         let left = if responses == 0 { "?".into() } else { clock(self.remaining() as f64 / rate) };
         let speed = self.tokens.output as f64 / seconds;
         format!(

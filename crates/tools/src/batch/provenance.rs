@@ -69,7 +69,8 @@ pub struct Hashes {
 impl RecordedProvenance {
     /// The paths decide only if hashes are missing, so a model may move.
     fn agrees_with(&self, other: &Self) -> bool {
-        let (a, b) = (&self.hashes, &other.hashes);
+        let a = &self.hashes;
+        let b = &other.hashes;
         let is_same_tower = a.vision.is_none() || b.vision.is_none() || a.vision == b.vision;
         match a.weights.is_some() && b.weights.is_some() {
             true => a.weights == b.weights && a.adapter == b.adapter && is_same_tower,

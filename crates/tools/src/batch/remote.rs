@@ -42,7 +42,8 @@ pub struct Options {
 }
 
 pub fn run(options: &Options, mut plan: BatchPlan) -> anyhow::Result<ExitCode> {
-    let (url, wait_limit) = (&options.url, options.wait_limit);
+    let url = &options.url;
+    let wait_limit = options.wait_limit;
     let concurrency = options.concurrency.unwrap_or(DEFAULT_CONCURRENCY);
     let config =
         options.trust.config(url)?.max_idle_connections(concurrency).max_idle_connections_per_host(concurrency);
@@ -101,7 +102,8 @@ struct Server {
 impl Server {
     /// Waits for the server to be up, and lists its models.
     async fn models(self: Arc<Self>, wait_limit: Duration) -> anyhow::Result<Listing> {
-        let (started, mut announced) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut announced = false;
         let classify = |reply: Reply| Ok((concurrency_limit(&reply), driver::classify(reply)?.0));
         let (allowed, response) = loop {
             let problem = match self.clone().send(Method::GET, "/v1/models", Bytes::new()).await.and_then(classify) {

@@ -169,7 +169,8 @@ fn on_cpu(args: &Args, work: &Fixture, report: &mut Report) -> anyhow::Result<()
     let attend = |_: &mut ()| {
         let layer = layers.next().unwrap_or(0);
         let start = Instant::now();
-        let (queries, partials) = (bytemuck::cast_slice(&q), bytemuck::cast_slice_mut(&mut partials));
+        let queries = bytemuck::cast_slice(&q);
+        let partials = bytemuck::cast_slice_mut(&mut partials);
         let body = SlotBody { dtype: QueryDtype::F32, queries, partials };
         let layer = LayerAttention { heads: *shape, window: None, kv: layer };
         device.micro_attention(&layer, &pool, &HeldStep { id: 1, seqs, runs }, body)?;
@@ -227,7 +228,9 @@ fn on_gpu(args: &Args, work: &Fixture, ordinal: usize, report: &mut Report) -> a
     run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?), report)?;
 
     // Also time merging partial attention results: one per row, laid out like a creditor's reply.
-    let (creditor, all, dtype) = (InstanceId(1), 0..rows as u32, device.query_dtype());
+    let creditor = InstanceId(1);
+    let all = 0..rows as u32;
+    let dtype = device.query_dtype();
     let geometry = Geometry { heads: shape.heads, head_dim: shape.head_dim, max_rows: rows, dtype };
     let mut inbox = Mailbox::new(geometry)?;
     let partials = inbox.body_mut(0, geometry.partial_bytes(rows) - HEADER);

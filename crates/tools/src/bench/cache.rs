@@ -87,7 +87,8 @@ pub fn run(args: Args) -> Result<()> {
 
 impl Pools {
     fn new() -> Result<Self> {
-        let (source, target) = (Arc::new(KvPool::new(SHAPE, BLOCKS)?), Arc::new(KvPool::new(SHAPE, BLOCKS)?));
+        let source = Arc::new(KvPool::new(SHAPE, BLOCKS)?);
+        let target = Arc::new(KvPool::new(SHAPE, BLOCKS)?);
         let pattern: Vec<u8> = (0..SHAPE.layer_bytes()).map(|at| (at % 251) as u8).collect();
         (0..BYTES).step_by(pattern.len()).try_for_each(|offset| source.write(offset, &pattern))?;
         (0..BYTES).step_by(pattern.len()).try_for_each(|offset| source.write(offset, &offset.to_le_bytes()))?;
@@ -106,7 +107,8 @@ impl Pools {
 
     /// Loads into a zeroed pool and compares the bytes with the source.
     fn verify(&self, service: &TransferService, source: Source) -> Result<()> {
-        let (mut expected, mut actual) = (vec![0; SHAPE.layer_bytes()], vec![0; SHAPE.layer_bytes()]);
+        let mut expected = vec![0; SHAPE.layer_bytes()];
+        let mut actual = vec![0; SHAPE.layer_bytes()];
         (0..BYTES).step_by(actual.len()).try_for_each(|offset| self.target.write(offset, &actual))?;
         self.load(service, source)?;
         for &(name, block) in &self.blocks {
@@ -135,7 +137,8 @@ fn start(
     transports: Vec<Box<dyn Transport>>,
     disk: Option<Arc<DiskTier>>,
 ) -> Result<TransferService> {
-    let (instance, pool) = (directory.read().own, pool.clone());
+    let instance = directory.read().own;
+    let pool = pool.clone();
     let pools = Arc::new(move || vec![pool.clone()]);
     Ok(TransferService::start(ServiceParts {
         instance,
@@ -163,7 +166,9 @@ fn compare(
     };
     // The first run connects and faults pages in.
     bare()?;
-    let (start, mut load_rate, mut bare_rate) = (Instant::now(), 0f64, 0f64);
+    let start = Instant::now();
+    let mut load_rate = 0f64;
+    let mut bare_rate = 0f64;
     while load_rate == 0.0 || start.elapsed().as_secs_f64() < args.seconds {
         load_rate = load_rate.max(rate(&mut load)?);
         bare_rate = bare_rate.max(rate(&mut bare)?);
@@ -182,7 +187,10 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
     let mut ledger = Ledger::default();
     for (instance, service) in ids.into_iter().zip([&holder, &node]) {
         let cache = service.addresses().iter().map(ToString::to_string).collect();
-        let (role, control, creditor, http) = (Role::Engine, Vec::new(), Vec::new(), String::new());
+        let role = Role::Engine;
+        let control = Vec::new();
+        let creditor = Vec::new();
+        let http = String::new();
         let profile = Profile {
             role,
             model: None,
@@ -216,16 +224,19 @@ struct BareLink {
 
 impl BareLink {
     fn new(subject: Subject, args: &Args, pools: &Pools) -> Result<Self> {
-        let (mut sender, mut receiver) = (subject.bind(&args.rdma, false)?, subject.bind(&args.rdma, true)?);
+        let mut sender = subject.bind(&args.rdma, false)?;
+        let mut receiver = subject.bind(&args.rdma, true)?;
         let local = sender.register(pools.source.memory(), Access::LocalOnly)?;
         let target = receiver.register(pools.target.memory(), Access::RemoteWrite)?;
-        let (remote, peer) = (receiver.remote_key(target)?, sender.connect(&receiver.address(), &[])?);
+        let remote = receiver.remote_key(target)?;
+        let peer = sender.connect(&receiver.address(), &[])?;
         Ok(Self { sender, receiver, peer, local, remote })
     }
 
     fn transfer(&mut self) -> Result<()> {
         let Self { sender, receiver, peer, local, remote } = self;
-        let (arrived, waker) = (AtomicBool::new(false), sender.waker());
+        let arrived = AtomicBool::new(false);
+        let waker = sender.waker();
         std::thread::scope(|scope| {
             let receiving = scope.spawn(|| poll_until_arrived(&mut **receiver, &arrived).map(|()| waker.wake()));
             for offset in (0..BYTES as u64).step_by(CHUNK_BYTES) {
@@ -242,7 +253,8 @@ impl BareLink {
 
 /// Polls until either side has seen the notification of the last write.
 fn poll_until_arrived(transport: &mut dyn Transport, arrived: &AtomicBool) -> Result<()> {
-    let (start, mut closed) = (Instant::now(), None);
+    let start = Instant::now();
+    let mut closed = None;
     loop {
         transport.poll(&mut |event| match event {
             Event::Notified { .. } => arrived.store(true, Ordering::Release),
@@ -260,7 +272,8 @@ fn poll_until_arrived(transport: &mut dyn Transport, arrived: &AtomicBool) -> Re
 
 fn measure_disk(dir: &Path, args: &Args, pools: &Pools, report: &mut Report) -> Result<()> {
     let open = |pool: &Arc<KvPool>| {
-        let (config, pool) = (DiskConfig { dir: dir.join("kv"), limit_bytes: Some(8 * BYTES as u64) }, pool.clone());
+        let config = DiskConfig { dir: dir.join("kv"), limit_bytes: Some(8 * BYTES as u64) };
+        let pool = pool.clone();
         DiskTier::start(config, Arc::new(move || vec![pool.clone()]))
     };
     let writer = open(&pools.source)?;
@@ -270,7 +283,8 @@ fn measure_disk(dir: &Path, args: &Args, pools: &Pools, report: &mut Report) -> 
     pools.verify(&node, Source::Disk)?;
 
     let path = dir.join("plain");
-    let (file, bytes) = (File::create(&path)?, vec![1; READ_BYTES]);
+    let file = File::create(&path)?;
+    let bytes = vec![1; READ_BYTES];
     (0..BYTES).step_by(READ_BYTES).try_for_each(|offset| file.write_all_at(&bytes, offset as u64))?;
     file.sync_all()?;
     let direct = File::options().read(true).custom_flags(rustix::fs::OFlags::DIRECT.bits() as i32).open(&path);

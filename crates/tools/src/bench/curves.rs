@@ -37,7 +37,8 @@ pub fn table(points: &[CurvePoint]) -> String {
     let mut text =
         format!("{:width$}  users  requests  p90 tokens/s per user  tokens/s per GPU  TTFT p90, s  p99, s\n", "");
     for CurvePoint { system, users, requests, user_tokens_s, gpu_tokens_s, ttft_p90_ms, ttft_p99_ms } in points {
-        let (p90, p99) = (ttft_p90_ms / 1e3, ttft_p99_ms / 1e3);
+        let p90 = ttft_p90_ms / 1e3;
+        let p99 = ttft_p99_ms / 1e3;
         let _ = writeln!(
             text,
             "{system:width$}  {users:5}  {requests:8}  {user_tokens_s:21.1}  {gpu_tokens_s:16.1}  {p90:11.2}  {p99:6.2}"
@@ -49,7 +50,8 @@ pub fn table(points: &[CurvePoint]) -> String {
 /// Writes an SVG file.
 pub(super) fn draw(title: &str, points: &[CurvePoint], path: &Path) -> Result<()> {
     let most = |of: fn(&CurvePoint) -> f64| 1.1 * points.iter().map(of).fold(0.0, f64::max);
-    let (right, top) = (most(|point| point.user_tokens_s).max(1.0), most(|point| point.gpu_tokens_s));
+    let right = most(|point| point.user_tokens_s).max(1.0);
+    let top = most(|point| point.gpu_tokens_s);
     ensure!(top > 0.0, "no token has arrived within the measurement");
     let root = SVGBackend::new(path, (800, 480)).into_drawing_area();
     root.fill(&WHITE)?;

@@ -180,9 +180,11 @@ fn measure_size(
     for link in 0..peers {
         side.ping(link, verb, size, WARMUP_ROUNDS.min(rounds * 2), &mut histogram())?;
     }
-    let (mut own, mut bare) = (histogram(), histogram());
+    let mut own = histogram();
+    let mut bare = histogram();
     // Bound by time rather than count: on a busy machine a polling thread is scheduled only occasionally.
-    let (start, mut batches) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut batches = 0;
     while batches < MIN_BATCHES.max(args.peers.into()) || start.elapsed() < budget {
         let link = batches as usize % peers;
         batches += 1;
@@ -335,7 +337,8 @@ mod tests {
 
     #[test]
     fn a_finished_round_trip_is_recorded_once() {
-        let (mut lap, mut into) = (Lap::new(), histogram());
+        let mut lap = Lap::new();
+        let mut into = histogram();
         lap.record(&mut into);
         assert_eq!(into.len(), 0);
         lap.end();

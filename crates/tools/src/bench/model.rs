@@ -86,7 +86,8 @@ where
     D::Buffer: 'static,
 {
     let files = args.open()?;
-    let (weights, ranks) = (files.weights.as_ref(), args.tensor_parallel_size);
+    let weights = files.weights.as_ref();
+    let ranks = args.tensor_parallel_size;
     let deepest = args.depth.iter().copied().max().unwrap_or(0);
     let batch = args.batch.iter().copied().max().unwrap_or(1);
     ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");
@@ -109,7 +110,8 @@ where
     let blocks = groups.pool_blocks((blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4), batch);
     parts.memory.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
-    let (rows, bytes) = (parts.schedule.max_rows, share.weight_bytes(weights) as f64);
+    let rows = parts.schedule.max_rows;
+    let bytes = share.weight_bytes(weights) as f64;
     parts.token_ranks = token_ranks;
     parts.gpu.request.limit_to(KERNEL_FEATURES);
     parts.qualify(layout)?;
@@ -172,7 +174,8 @@ fn measure_prefill<D: Device>(
 ) -> anyhow::Result<()> {
     for &prefill in args.prefill.iter().filter(|&&tokens| tokens > 0) {
         let repeats = args.steps.clamp(1, 8);
-        let (mut times, mut best) = (histogram(), Duration::MAX);
+        let mut times = histogram();
+        let mut best = Duration::MAX;
         checked_step(bench, |b| b.prompt(prefill))?;
         for _ in 0..repeats {
             let took = checked_step(bench, |b| b.prompt(prefill))?;

@@ -292,12 +292,15 @@ impl Latency {
         let mut text = String::from(HGRM_HEAD);
         let mut count = 0;
         for v in h.iter_quantiles(5) {
-            let (value, quantile) = (v.value_iterated_to() as f64 / 1e3, v.quantile_iterated_to());
+            let value = v.value_iterated_to() as f64 / 1e3;
+            let quantile = v.quantile_iterated_to();
             count += v.count_since_last_iteration();
             let _ = write!(text, "{value:>12.3} {quantile:>14.12} {count:>10}");
             let _ = if quantile < 1.0 { writeln!(text, " {:>14.2}", 1.0 / (1.0 - quantile)) } else { writeln!(text) };
         }
-        let (mean, deviation, max) = (h.mean() / 1e3, h.stdev() / 1e3, h.max() as f64 / 1e3);
+        let mean = h.mean() / 1e3;
+        let deviation = h.stdev() / 1e3;
+        let max = h.max() as f64 / 1e3;
         let _ = writeln!(text, "#[Mean    = {mean:>12.3}, StdDeviation   = {deviation:>12.3}]");
         let _ = writeln!(text, "#[Max     = {max:>12.3}, Total count    = {:>12}]", h.len());
         let _ = writeln!(text, "#[Buckets = {:>12}, SubBuckets     = {:>12}]", h.buckets(), 2048);

@@ -205,7 +205,8 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
     }
     let time = time.or_else(|| args.requests.is_none().then(|| Duration::from_secs_f64(DEFAULT_SECONDS)));
     let jobs = |rate: f64, count: usize| {
-        let (prompt, answer) = ((args.prompt.0, args.prompt.1), (args.answer.0, args.answer.1));
+        let prompt = (args.prompt.0, args.prompt.1);
+        let answer = (args.answer.0, args.answer.1);
         let synthetic = Synthetic { requests: count, rate, prompt, output: answer, long_share: 0.0, long: prompt };
         let mut jobs = synthetic.jobs(args.seed);
         for job in jobs.iter_mut().filter(|_| !args.route.generates()) {
@@ -288,7 +289,8 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
     notes.into_iter().for_each(|note| report.note(note));
     let asker = Arc::new(asker);
     let mut interrupt = std::pin::pin!(async { drop(tokio::signal::ctrl_c().await) });
-    let (mut error, mut number) = (None, 0);
+    let mut error = None;
+    let mut number = 0;
     for Load { name, pace, jobs, time, warm_up, sessions } in loads {
         // Request numbers seed the prompts, so they must not repeat.
         let mut numbered = |jobs: Vec<Job>, count: usize| {
@@ -301,7 +303,9 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
                 Pace::Clients(clients) => clients,
                 Pace::Timed => 1,
             };
-            let (jobs, pace, begin) = (numbered(jobs.clone(), warm_up), Pace::Clients(clients), Instant::now());
+            let jobs = numbered(jobs.clone(), warm_up);
+            let pace = Pace::Clients(clients);
+            let begin = Instant::now();
             let mut warm = ServerMetrics::new(args.limits, begin);
             let stopped = drive(&asker, jobs, pace, None, &mut warm, begin, &mut interrupt, |_| {}).await;
             if let Some(error) = warm.all_failed() {
@@ -315,7 +319,8 @@ async fn measure(args: &Args, loads: Vec<Load>) -> anyhow::Result<(Report, Optio
         let endless = pace != Pace::Timed && time.is_some() && args.requests.is_none();
         let count = if endless { 1 << 40 } else { jobs.len() };
         let bar = bar(&name, (!endless && sessions.is_none()).then_some(count as u64));
-        let (jobs, begin) = (numbered(jobs, count), Instant::now());
+        let jobs = numbered(jobs, count);
+        let begin = Instant::now();
         let mut metrics = match sessions.map(|sessions| sessions.window()) {
             Some(window) => ServerMetrics::within(args.limits, begin + window.start..begin + window.end),
             None => ServerMetrics::new(args.limits, begin),
@@ -399,7 +404,8 @@ mod tests {
     #[test]
     fn every_measurement_is_bounded() {
         let ends = |args: &[&str]| loads_of(args).iter().map(|load| (load.pace, load.time)).collect::<Vec<_>>();
-        let (one, four) = (Pace::Clients(1), Pace::Clients(4));
+        let one = Pace::Clients(1);
+        let four = Pace::Clients(4);
         assert_eq!(ends(&[]), [(one, Some(Duration::from_secs(30)))]);
         assert_eq!(ends(&["--clients", "1,4", "--requests", "9"]), [(one, None), (four, None)]);
         let trace = tempfile::NamedTempFile::new().unwrap();

@@ -97,7 +97,8 @@ pub(super) fn run(args: &super::Args, build: &'static str) -> anyhow::Result<Exi
          `mpirun -np 4 distkv doctor --cluster`",
     )?;
     let name = options.device.clone().or_else(|| std::env::var("DISTKV_DEVICE").ok());
-    let (device, timeout) = (parse_device(name.as_deref().unwrap_or("cpu"))?, options.timeout());
+    let device = parse_device(name.as_deref().unwrap_or("cpu"))?;
+    let timeout = options.timeout();
     host::raise_file_limit();
     let fabric = FabricOptions {
         // No server has this name, so none joins the job.

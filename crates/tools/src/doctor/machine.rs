@@ -93,7 +93,8 @@ fn processor(sysfs: &Path) -> Processor {
     });
     let threads = std::thread::available_parallelism().map_or(1, |n| n.get());
     let options = CpuOptions { threads, pin: false, math: Math::Fast, batch_invariant: false, max_rows: 1, isa: None };
-    let (isa, device) = (Isa::detect(), CpuDevice::new(options).map_err(|error| error.to_string()));
+    let isa = Isa::detect();
+    let device = CpuDevice::new(options).map_err(|error| error.to_string());
     Processor {
         model: model.map(|(_, name)| name.trim().to_string()),
         threads,
@@ -129,7 +130,8 @@ fn selected(text: &str) -> Option<String> {
 fn large_pages(sysfs: &Path) -> LargePages {
     let folder = sysfs.join("kernel/mm/transparent_hugepage");
     let read = |name: &str| fs::read_to_string(folder.join(name)).ok().and_then(|text| selected(&text));
-    let (private, shared) = (read("enabled"), read("shmem_enabled"));
+    let private = read("enabled");
+    let shared = read("shmem_enabled");
     let mut advice = Vec::new();
     if private.as_deref() == Some("never") {
         advice.push(format!("echo madvise > {}", folder.join("enabled").display()));
@@ -172,7 +174,8 @@ impl Machine {
         };
         let locked = &self.locked_memory;
         let privileged = if locked.privileged { ", not applied to this process (CAP_IPC_LOCK)" } else { "" };
-        let (soft, hard) = (limit(locked.soft), limit(locked.hard));
+        let soft = limit(locked.soft);
+        let hard = limit(locked.hard);
         let _ = writeln!(out, "  locked memory  limit {soft} (hard {hard}){privileged}");
         let word = |word: &Option<String>| word.clone().unwrap_or_else(|| "unsupported".into());
         let pages = &self.large_pages;
@@ -180,7 +183,8 @@ impl Machine {
             Some(Reserved { pages, free }) => format!("{free} of {pages} reserved pages free"),
             None => "none can be reserved".into(),
         };
-        let (private, shared) = (word(&pages.private), word(&pages.shared));
+        let private = word(&pages.private);
+        let shared = word(&pages.shared);
         let _ = writeln!(out, "  huge pages     private {private}, shared {shared}, {reserved}");
         let _ = writeln!(out, "                 the KV pool would use {}", pages.got);
         let missing = "no: unsupported, disabled, or the locked memory limit is too low";

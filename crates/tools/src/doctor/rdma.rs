@@ -116,7 +116,8 @@ pub fn inspect(sysfs: &Path, near: &Location, config: &VerbsConfig) -> Verbs {
     let spare =
         spare.iter().map(|rail| (rail.name(), "usable; opened for a peer on its rail, or if a port fails".into()));
     let passed_over = skipped.into_iter().chain(spare).map(|(port, because)| PassedOver { port, because });
-    let (rails, passed_over) = (rails.collect(), passed_over.collect());
+    let rails = rails.collect();
+    let passed_over = passed_over.collect();
     Verbs { error: None, devices, rails, passed_over, refused, found: found.devices }
 }
 

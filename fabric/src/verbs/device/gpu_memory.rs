@@ -28,7 +28,8 @@ impl Registrar for Arc<Pd> {
     type Region = Mr;
 
     fn register_dmabuf(&self, gpu: &Arc<dyn GpuRange>, dmabuf: &Dmabuf, access: MrAccess) -> Result<Mr> {
-        let (len, address) = (dmabuf.len.min(gpu.bytes()), gpu.device_address());
+        let len = dmabuf.len.min(gpu.bytes());
+        let address = gpu.device_address();
         let owner = Arc::new(Arc::clone(gpu));
         Mr::register_dmabuf(self, dmabuf.file.as_fd(), dmabuf.offset, len, address, access, owner)
     }

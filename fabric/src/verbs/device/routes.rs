@@ -71,7 +71,8 @@ impl Routes {
         request[4..6].copy_from_slice(&libc::RTM_GETROUTE.to_ne_bytes());
         request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
         rustix::net::send(&socket, &request, SendFlags::empty())?;
-        let (mut routes, mut buffer) = (Self::default(), vec![0; 64 << 10]);
+        let mut routes = Self::default();
+        let mut buffer = vec![0; 64 << 10];
         loop {
             // The kernel produces each part of the dump during the previous call, so this does not block.
             let (len, _) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::DONTWAIT)?;
@@ -96,7 +97,8 @@ impl Routes {
             libc::AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
             _ => return None,
         };
-        let (mut interfaces, length) = (Vec::new(), |record: &[u8]| u16_at(record, 0).map(usize::from));
+        let mut interfaces = Vec::new();
+        let length = |record: &[u8]| u16_at(record, 0).map(usize::from);
         let index = |bytes: &[u8]| bytes.try_into().ok().map(u32::from_ne_bytes);
         for attribute in records(attributes, length) {
             let value = attribute.get(4..)?;
@@ -162,7 +164,8 @@ mod tests {
     #[test]
     fn an_interface_has_the_widest_subnets_of_its_unicast_routes() {
         let hop = |interface: u32| [&8u16.to_ne_bytes()[..], &[0, 0], &interface.to_ne_bytes()].concat();
-        let (third, hops) = ((libc::RTA_OIF, &3u32.to_ne_bytes()[..]), [hop(3), hop(4)].concat());
+        let third = (libc::RTA_OIF, &3u32.to_ne_bytes()[..]);
+        let hops = [hop(3), hop(4)].concat();
         let mut routes = Routes::default();
         for route in [
             route(libc::RTN_UNICAST, 31, &[(libc::RTA_DST, &[10, 1, 0, 6]), third]),

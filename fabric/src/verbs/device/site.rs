@@ -35,7 +35,8 @@ pub struct SiteDefaults {
 impl SiteDefaults {
     /// `variable` looks up an environment variable.
     pub fn read(variable: impl Fn(&str) -> Option<String>) -> Self {
-        let (variable, mut ignored) = (|name| variable(name).filter(|value| !value.trim().is_empty()), Vec::new());
+        let variable = |name| variable(name).filter(|value| !value.trim().is_empty());
+        let mut ignored = Vec::new();
         let mut number = |name, max: u8| {
             // To NCCL, -1 means its own default.
             let text = variable(name).filter(|text| text.trim() != "-1")?;
@@ -44,7 +45,8 @@ impl SiteDefaults {
             ignored.extend(number.is_none().then(|| format!("{name}={}", text.escape_debug())));
             number
         };
-        let (gid_index, traffic_class) = (number("NCCL_IB_GID_INDEX", u8::MAX), number("NCCL_IB_TC", u8::MAX));
+        let gid_index = number("NCCL_IB_GID_INDEX", u8::MAX);
+        let traffic_class = number("NCCL_IB_TC", u8::MAX);
         let service_level = number("NCCL_IB_SL", 15);
         Self { devices: variable("NCCL_IB_HCA").map(HcaList), gid_index, traffic_class, service_level, ignored }
     }

@@ -17,7 +17,8 @@ fn memory_is_away_only_for_debtors_whose_ranks_could_borrow_it() {
     let layouts: [&[u32]; 4] = [&[], &[16], &[8, 16, 24], &[11, 22]];
     for (lender_cuts, debtor_cuts) in layouts.into_iter().flat_map(|lender| layouts.map(|debtor| (lender, debtor))) {
         for model in [1, 2] {
-            let (lender, debtor) = (staged(1, 1, lender_cuts), staged(2, model, debtor_cuts));
+            let lender = staged(1, 1, lender_cuts);
+            let debtor = staged(2, model, debtor_cuts);
             let is_away = LendableRow::of(&lender).bytes_for(&debtor) > 0;
             let could_borrow = lender.profile.layout.can_lend_to(&debtor.profile.layout);
             assert_eq!(is_away, could_borrow, "{lender_cuts:?} to {debtor_cuts:?} of model {model}");

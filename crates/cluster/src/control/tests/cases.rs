@@ -121,7 +121,8 @@ fn node_of_the_previous_release_is_refused_and_told_the_version() {
     let mut world = cluster(1, &[8]);
     // A join request in version 6 of the protocol: the version, the type, then the SWIM message.
     let old = Seal::new(&[0; 32], [1; 16]).seal([3; 24], &[6, 1, 0, 127, 0, 0, 1]);
-    let (control, from) = (&mut world.nodes[0].control, gossip("node-9"));
+    let control = &mut world.nodes[0].control;
+    let from = gossip("node-9");
     let mut outputs = Vec::new();
     for _ in 0..2 {
         control.handle(world.now, Input::Datagram { from, bytes: &old });
@@ -200,7 +201,8 @@ fn malformed_message_only_closes_its_connection() {
 #[test]
 fn restarted_node_replaces_its_predecessor() {
     let mut world = cluster(1, &[32, 32]);
-    let (first, known) = (world.nodes[1].instance, world.nodes[1].plan.clone());
+    let first = world.nodes[1].instance;
+    let known = world.nodes[1].plan.clone();
     world.input(1, Input::Borrow { request: 1, blocks: 4, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].control.rmanager().lent(), 4);
@@ -432,7 +434,8 @@ impl MockPeer {
     }
 
     pub(super) fn send(&mut self, message: Message) {
-        let (conn, bytes) = (self.conn, bytes(&message));
+        let conn = self.conn;
+        let bytes = bytes(&message);
         self.world.input(0, Input::PeerMessage { conn, bytes: &bytes });
     }
 

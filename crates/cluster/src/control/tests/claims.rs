@@ -12,7 +12,8 @@ fn claim(arrived_us: u64, is_urgent: bool) -> Input<'static> {
 #[test]
 fn a_refusal_is_forgotten_although_the_row_of_the_creditor_never_changes() {
     let mut world = cluster(1, &[8, 40]);
-    let (creditor, pool) = (world.nodes[1].instance, world.nodes[1].pool.clone().unwrap());
+    let creditor = world.nodes[1].instance;
+    let pool = world.nodes[1].pool.clone().unwrap();
     let version = |world: &World| world.nodes[1].control.ledger().get(creditor).unwrap().stamp;
     let before = version(&world);
     // The creditor is full only while the request arrives, between two publications of its row.

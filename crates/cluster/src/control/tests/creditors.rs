@@ -52,7 +52,8 @@ fn only_progress_keeps_a_failing_creditor_from_being_avoided() {
         report(&mut world, creditor, Exchanges { has_progressed, ..Exchanges::default() });
         fail(&mut world, creditor);
     }
-    let (slack, view) = (world.nodes[0].control.slack(), world.nodes[0].control.view(world.now));
+    let slack = world.nodes[0].control.slack();
+    let view = world.nodes[0].control.view(world.now);
     assert_eq!((slack.cap, slack.avoided[0].blocks, slack.market.offers[0].blocks), (0, 20, 0));
     assert_eq!((view.creditors[0].failures, view.creditors[0].avoided_ms), (3, Some(9400)));
     assert!(world.nodes[0].notes.iter().any(|note| matches!(note, Note::CreditorAvoided { .. })));

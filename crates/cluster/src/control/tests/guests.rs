@@ -115,7 +115,8 @@ fn each_shape_can_have_all_that_its_row_promises_once_the_others_are_idle() {
     let (mut manager, owner) = hosting(200, 0.5);
     cache(&owner, &context(1, 200));
     for row in [manager.guest_rows(Tier::Host), manager.guest_rows(Tier::Host)].concat() {
-        let (shape, most) = (row.shape, row.usage.lend_cap);
+        let shape = row.shape;
+        let most = row.usage.lend_cap;
         assert!(most as usize * shape.block_bytes() >= 85 * owner.shape().block_bytes(), "{row:?}");
         assert_eq!(manager.reserve(NOW, DEBTOR, 1, most + 1, &shape), Err(Refusal::LendCap));
         let grant = manager.reserve(NOW, DEBTOR, 1, most, &shape).unwrap();
@@ -127,7 +128,9 @@ fn each_shape_can_have_all_that_its_row_promises_once_the_others_are_idle() {
 
 #[test]
 fn a_guests_cache_can_be_pinned_until_its_slab_returns_to_the_owner() {
-    let ((mut manager, _), shape, names) = (hosting(100, 0.5), shapes()[1], context(1, 3));
+    let (mut manager, _) = hosting(100, 0.5);
+    let shape = shapes()[1];
+    let names = context(1, 3);
     let grant = manager.reserve(NOW, DEBTOR, 1, 3, &shape).unwrap();
     let (pool, blocks) = blocks_of(&manager, &grant);
     for (block, name) in blocks.iter().zip(&names) {
@@ -214,7 +217,8 @@ fn the_first_row_of_a_memory_only_node_that_lists_a_shape_has_a_share_for_it() {
 
 #[test]
 fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_afterwards() {
-    let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);
+    let (mut manager, owner) = hosting(60, 1.0);
+    let guest = shapes()[1];
     manager.refresh_survey();
     let lendable = manager.lendable(&guest);
     let used = owner.cache().reserve(60, LoanId(999)).unwrap();
@@ -226,7 +230,8 @@ fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_aft
 
 #[test]
 fn an_offer_is_corrected_when_the_owner_uses_other_blocks_but_equally_many() {
-    let ((mut manager, owner), guest) = (hosting(240, 1.0), shapes()[1]);
+    let (mut manager, owner) = hosting(240, 1.0);
+    let guest = shapes()[1];
     let hold = |is_held: fn(u32) -> bool| {
         let all = owner.cache().reserve(240, LoanId(999)).unwrap();
         let (held, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|block| is_held(block.index));

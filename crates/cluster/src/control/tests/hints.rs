@@ -41,7 +41,8 @@ impl DiskIndex for Disk {
 
 /// A converged cluster whose node 0 has all three tiers.
 fn cluster(nodes: usize, loss: u32) -> (World, Arc<Disk>) {
-    let (mut world, disk) = (World::new(1), Arc::new(Disk::default()));
+    let mut world = World::new(1);
+    let disk = Arc::new(Disk::default());
     (world.max_delay, world.loss) = (2, loss);
     world.start(NodeSpec { host_blocks: 64, disk: Some(disk.clone()), ..NodeSpec::new("node-0", &[], 64) });
     for i in 1..nodes {
@@ -66,7 +67,8 @@ fn segment(rng: &mut impl Rng, size: u64) -> Segment {
 #[test]
 fn hints_of_every_tier_reach_eight_nodes_within_a_gossip_round() {
     let (mut world, disk) = cluster(8, 0);
-    let (names, instance) = (context(1, 6), world.nodes[0].instance);
+    let names = context(1, 6);
+    let instance = world.nodes[0].instance;
     let pools: Vec<_> = world.nodes[0].control.pools().collect();
     cache(&pools[0], &names);
     cache(&pools[1], &names[..3]);
@@ -149,7 +151,8 @@ fn hints_that_arrive_before_their_sender_is_known_are_sent_again() {
 
 #[test]
 fn a_full_table_keeps_the_large_segments_and_the_newest() {
-    let (mut rng, instance) = (ChaCha8Rng::seed_from_u64(1), InstanceId(1));
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let instance = InstanceId(1);
     let large: Vec<_> = (0..200).map(|_| segment(&mut rng, 8)).collect();
     let small: Vec<_> = (0..4 * SLOTS).map(|_| segment(&mut rng, 0)).collect();
     let directory = Directory::new(instance);
@@ -172,9 +175,12 @@ fn members(count: u16) -> BTreeMap<NodeId, Member> {
 #[test]
 fn traffic_is_bounded_at_1024_nodes_and_every_peer_is_served() {
     const IP_AND_UDP_BYTES: usize = 48;
-    let (own, up, mut rng) = (InstanceId(0), members(1023), ChaCha8Rng::seed_from_u64(1));
+    let own = InstanceId(0);
+    let up = members(1023);
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
     let overhead = Seal::new(&[0; 32], [1; 16]).seal([0; 24], &[]).len() + IP_AND_UDP_BYTES;
-    let (mut advertiser, mut now) = (Advertiser::default(), Duration::ZERO);
+    let mut advertiser = Advertiser::default();
+    let mut now = Duration::ZERO;
     let mut round = |advertiser: &mut Advertiser| {
         now += ROUND;
         advertiser.poll(now, own, &up)
@@ -189,7 +195,8 @@ fn traffic_is_bounded_at_1024_nodes_and_every_peer_is_served() {
     }
     assert_eq!(informed.len(), 1023, "after 6 s");
     // Far more changes than the budget can carry.
-    let (seconds, mut bytes) = (90, 0);
+    let seconds = 90;
+    let mut bytes = 0;
     informed.clear();
     for _ in 0..seconds * 10 {
         for _ in 0..100 {
@@ -212,7 +219,9 @@ fn traffic_is_bounded_at_1024_nodes_and_every_peer_is_served() {
 
 #[test]
 fn a_seat_probes_each_peer_after_a_change_and_then_rarely() {
-    let (own, up, mut advertiser) = (InstanceId(0), members(3), Advertiser::new(true));
+    let own = InstanceId(0);
+    let up = members(3);
+    let mut advertiser = Advertiser::new(true);
     for (start, segment) in [(0, Segment(1)), (300, Segment(1 << 40))] {
         advertiser.record(CacheTier::Main, segment, 1);
         let sent: usize = (start..start + 300).map(|round| advertiser.poll(ROUND * round, own, &up).len()).sum();
@@ -222,7 +231,9 @@ fn a_seat_probes_each_peer_after_a_change_and_then_rarely() {
 
 #[test]
 fn an_instance_without_cached_blocks_is_silent() {
-    let (own, up, mut advertiser) = (InstanceId(0), members(3), Advertiser::default());
+    let own = InstanceId(0);
+    let up = members(3);
+    let mut advertiser = Advertiser::default();
     let sent = |advertiser: &mut Advertiser, rounds: std::ops::Range<u32>| -> usize {
         rounds.map(|round| advertiser.poll(ROUND * round, own, &up).len()).sum()
     };
@@ -240,7 +251,8 @@ fn a_node_without_a_model_adopts_a_shape_and_keeps_its_cache_while_it_lends_to_a
     let (mut world, _) = cluster(1, 0);
     world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 64) });
     world.run_for(ms(1000));
-    let (names, lender) = (context(1, 4), world.nodes[1].instance);
+    let names = context(1, 4);
+    let lender = world.nodes[1].instance;
     assert_eq!(world.nodes[0].control.directory().read().ledger.get(lender).unwrap().shape, Some(shape(2)));
     cache(&world.nodes[1].control.rmanager().pool().unwrap(), &names);
     world.run_for(ms(200));

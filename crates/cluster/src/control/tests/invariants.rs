@@ -53,7 +53,8 @@ impl World {
     pub fn check_quiet(&self) {
         let alive: Vec<_> = self.nodes.iter().filter(|n| n.alive).collect();
         type Key = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
-        let (mut given, mut taken): (Vec<Key>, Vec<Key>) = (Vec::new(), Vec::new());
+        let mut given: Vec<Key> = Vec::new();
+        let mut taken: Vec<Key> = Vec::new();
         for node in &alive {
             assert!(node.borrowing.is_empty() && node.pinning.is_empty(), "a borrow or pin never completed");
             assert_eq!(node.control.members(), alive.len() - 1, "{:?} does not see all live members", node.instance);

@@ -53,7 +53,8 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (debtor, loan) = (0u64..3, 0u32..20);
+    let debtor = 0u64..3;
+    let loan = 0u32..20;
     prop_oneof![
         3 => (debtor.clone(), 0u32..12).prop_map(|(debtor, blocks)| Op::Reserve { debtor, blocks }),
         2 => (debtor.clone(), loan.clone(), 0u32..40).prop_map(|(debtor, loan, blocks)| Op::Renew { debtor, loan, blocks }),
@@ -130,7 +131,8 @@ impl Model {
 
     fn pin(&mut self, debtor: u64, mask: u16) {
         let asked: Vec<_> = wanted(&self.names).into_iter().filter(|(index, _)| mask >> index & 1 == 1).collect();
-        let (mut lent, mut expected) = (self.lent(), Vec::new());
+        let mut lent = self.lent();
+        let mut expected = Vec::new();
         for (index, block) in asked.iter().filter_map(|(index, _)| Some((*index, self.block_of(*index)?))) {
             if lent.contains(&block) || lent.len() < CAP as usize {
                 lent.insert(block);
@@ -146,7 +148,8 @@ impl Model {
     }
 
     fn apply(&mut self, op: Op) {
-        let (now, named) = (self.now, self.pool.cache().len());
+        let now = self.now;
+        let named = self.pool.cache().len();
         let may_evict = matches!(op, Op::Reserve { .. } | Op::Hold(_) | Op::Cache { .. });
         match op {
             Op::Reserve { debtor, blocks } => self.reserve(debtor, blocks),
@@ -212,7 +215,8 @@ impl Model {
         );
         assert_eq!(self.manager.next_expiry(), self.loans.values().map(|loan| loan.until).min());
         for id in 0..20 {
-            let (record, loan) = (self.manager.lent_pool().loan(LoanId(id)), self.loans.get(&id));
+            let record = self.manager.lent_pool().loan(LoanId(id));
+            let loan = self.loans.get(&id);
             assert_eq!(
                 record.map(|r| (r.indices(), r.pinned_at.clone())),
                 loan.map(|l| (l.blocks.clone(), l.pinned_at.clone()))

@@ -290,7 +290,8 @@ impl World {
 
     /// Opens a connection to `node` with no controller behind it. Returns the connection id at `node`.
     pub fn raw_connection(&mut self, node: usize) -> u64 {
-        let (conn, peer) = (self.next_id(), self.next_id());
+        let conn = self.next_id();
+        let peer = self.next_id();
         let end = |node, peer| End { node, peer, open: true, stalled: false, last: Duration::ZERO };
         self.ends.insert(conn, end(node, peer));
         self.ends.insert(peer, End { open: false, ..end(usize::MAX, conn) });
@@ -464,7 +465,9 @@ impl World {
             self.events.insert(key, Event::ConnectFailed { node, address });
             return;
         };
-        let (here, there, last) = (self.next_id(), self.next_id(), self.now);
+        let here = self.next_id();
+        let there = self.next_id();
+        let last = self.now;
         let end = |node, peer| End { node, peer, open: true, stalled: false, last };
         self.ends.insert(here, end(node, there));
         self.ends.insert(there, end(target, here));

@@ -57,14 +57,16 @@ fn each_creditor_is_asked_only_for_what_is_still_missing() {
     pin(&mut world, 0, 7, &names, &[InstanceId(5), ids[0], ids[3], ids[1], ids[1], ids[2]]);
     world.run_for(ms(600));
     assert_eq!(pinned(&world, 0, 7), [(ids[1], vec![2, 3, 4]), (ids[2], vec![0, 1, 5, 6, 7])]);
-    let (loan, pool) = (&world.nodes[0].loans[&7][1], world.nodes[2].pool.clone().unwrap());
+    let loan = &world.nodes[0].loans[&7][1];
+    let pool = world.nodes[2].pool.clone().unwrap();
     for (index, block) in loan.pinned_at.iter().zip(&loan.blocks) {
         assert_eq!(pool.cache().get(&names[*index as usize].hash).unwrap().index, *block);
     }
     world.run_for(LEASE * 2);
     world.check_quiet();
     assert_eq!(world.nodes[2].control.rmanager().lent(), 5, "heartbeats renew a pin");
-    let (creditor, loan) = (ids[2], world.nodes[0].loans[&7][1].loan);
+    let creditor = ids[2];
+    let loan = world.nodes[0].loans[&7][1].loan;
     world.input(0, Input::ShrinkLoan { creditor, loan, keep: 2 });
     world.run_for(ms(300));
     assert_eq!(world.nodes[0].control.debts().get(creditor, loan).unwrap().pinned_at, [0, 1]);

@@ -134,7 +134,8 @@ fn paper_v2_take_the_debtors_longest_request_and_pair_it_with_the_freest_credito
 
 #[test]
 fn paper_v2_placement_is_proactive_before_the_owner_is_full() {
-    let (market, running) = (market_of([row(1, 1000, 20), row(2, 1000, 900)]), (0..10).map(|id| held(id, 98, &[])));
+    let market = market_of([row(1, 1000, 20), row(2, 1000, 900)]);
+    let running = (0..10).map(|id| held(id, 98, &[]));
     let demand = demand(running.collect(), &[], 20);
     assert_eq!(moved(&market, &Demand { growth: 20, ..demand.clone() }), []);
     assert_eq!(moved(&market, &Demand { growth: 110, ..demand }), [(Place::Home, at(2), 90)]);
@@ -154,7 +155,8 @@ fn paper_v1_instances_that_owe_each_other_bring_their_blocks_home() {
 
 #[test]
 fn a_host_tier_is_a_destination_only_for_blocks_that_have_no_other() {
-    let (me, host) = (with_host_tier(row(1, 1000, 0)), Place::At(ME.host_tier()));
+    let me = with_host_tier(row(1, 1000, 0));
+    let host = Place::At(ME.host_tier());
     let short = demand(vec![held(1, 1000, &[])], &[1000; 8], 0);
     assert_ne!(moved(&market_of([me.clone(), row(2, 1000, 900)]), &short), []);
     assert_eq!(moved(&market_of([me.clone(), with_host_tier(row(2, 1000, 0))]), &short), []);
@@ -165,14 +167,16 @@ fn a_host_tier_is_a_destination_only_for_blocks_that_have_no_other() {
 
 #[test]
 fn blocks_return_from_the_own_host_tier_when_they_fit() {
-    let (market, host) = (market_of([with_host_tier(row(1, 400, 300))]), ME.host_tier());
+    let market = market_of([with_host_tier(row(1, 400, 300))]);
+    let host = ME.host_tier();
     let moves = moved(&market, &demand(vec![held(1, 100, &[(host.0, 100)])], &[], 300));
     assert_eq!(moves, [(Place::At(host), Place::Home, 100)]);
 }
 
 #[test]
 fn blocks_leave_a_late_creditor_for_a_good_one_and_else_take_the_place_of_the_queue() {
-    let (slow, good) = (late(offer(InstanceId(2), 0, 1.0), 700.0), offer(InstanceId(3), 1000, 1.0));
+    let slow = late(offer(InstanceId(2), 0, 1.0), 700.0);
+    let good = offer(InstanceId(3), 1000, 1.0);
     let large = demand(vec![held(1, 400, &[(2, 500)]), held(2, 600, &[])], &[50], 0);
     assert_eq!(moved(&market([slow, good]), &large)[0], (at(2), at(3), 500));
     let demand = demand(vec![held(1, 900, &[(2, 60)]), held(2, 100, &[])], &[50], 0);

@@ -92,7 +92,8 @@ fn nobody_else_can_give_a_member_a_seat() {
 #[test]
 fn a_change_in_the_demand_for_a_model_does_not_wake_seats() {
     let mut world = cluster(0, 1);
-    let (node, mut row) = (world.nodes[1].instance, ResidencyRow::fixed(ModelId([1; 6])));
+    let node = world.nodes[1].instance;
+    let mut row = ResidencyRow::fixed(ModelId([1; 6]));
     let mut seen_after = |row: &ResidencyRow| {
         world.input(1, Input::Residency(row.clone().into()));
         world.run_for(ms(1000));

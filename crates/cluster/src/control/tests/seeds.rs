@@ -32,7 +32,8 @@ fn act(world: &mut World, faults: Faults) {
     let what = world.rng.random_range(0..100);
     match what {
         0..30 => {
-            let (request, blocks) = (world.rng.random_range(0..1000), world.rng.random_range(0..30));
+            let request = world.rng.random_range(0..1000);
+            let blocks = world.rng.random_range(0..30);
             let host_tiers = world.rng.random_bool(0.3);
             if !world.nodes[node].is_waiting(request) && !world.nodes[node].plan.lender {
                 world.input(node, Input::Borrow { request, blocks, avoid: &[], only: None, host_tiers });
@@ -80,8 +81,8 @@ const CONTEXT_BLOCKS: usize = 8;
 /// Caches a part of a context in a random pool, or pins a context wherever there are hints for it.
 fn use_cache(world: &mut World) {
     let node = world.rng.random_range(0..world.nodes.len());
-    let (names, request) =
-        (context(world.rng.random_range(0..CONTEXTS), CONTEXT_BLOCKS), world.rng.random_range(0..1000));
+    let names = context(world.rng.random_range(0..CONTEXTS), CONTEXT_BLOCKS);
+    let request = world.rng.random_range(0..1000);
     let it = &world.nodes[node];
     if !it.alive {
         return;
@@ -168,7 +169,9 @@ fn invariants_hold_after_every_step_of_every_seed() {
     let usual = if std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "long") { 150 } else { 24 };
     let seeds = std::env::var("DISTKV_TEST_SEEDS").map_or(usual, |n| n.parse().expect("a count"));
     let mut seen = ControlStats::default();
-    let (mut split, mut pins, mut host_loans) = (0, 0, 0);
+    let mut split = 0;
+    let mut pins = 0;
+    let mut host_loans = 0;
     for seed in 0..seeds {
         let Ok(world) = std::panic::catch_unwind(|| run(seed)) else {
             panic!("seed {seed} failed: see the panic above");
@@ -192,7 +195,8 @@ fn invariants_hold_after_every_step_of_every_seed() {
 #[test]
 fn the_same_seed_gives_the_same_log() {
     for seed in [1, 2, 3] {
-        let (first, second) = (run(seed).log, run(seed).log);
+        let first = run(seed).log;
+        let second = run(seed).log;
         assert!(first.len() > 10_000, "the log is too short to be a meaningful comparison");
         assert!(first == second, "seed {seed} is not deterministic");
     }

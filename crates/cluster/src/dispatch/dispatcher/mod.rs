@@ -319,7 +319,8 @@ impl<R: Payload> Dispatcher<R> {
     }
 
     fn check_links(&mut self, now: Duration, cluster: &impl Cluster<R>) {
-        let (pause, mut ended) = (now - self.next_tick, Vec::new());
+        let pause = now - self.next_tick;
+        let mut ended = Vec::new();
         for (node, peer) in &mut self.peers {
             peer.full.retain(|_, (until, _)| now < *until);
             let Some(link) = &mut peer.link else { continue };
@@ -419,7 +420,8 @@ impl<R: Payload> Dispatcher<R> {
 
     fn output(&mut self, now: Duration, id: RequestId, output: RunnerOutput<R::Detail>) -> Result<(), &'static str> {
         let request = self.requests.get_mut(&id).expect("the reply is to a current offer");
-        let (has_started, is_complete) = (request.stage.has_started(), request.tokens.len() >= request.job.max_tokens);
+        let has_started = request.stage.has_started();
+        let is_complete = request.tokens.len() >= request.job.max_tokens;
         request.progressed = now;
         match &output {
             RunnerOutput::Started { .. } if !has_started => {
@@ -463,7 +465,8 @@ impl<R: Payload> Dispatcher<R> {
     /// The request's current offer has ended without success. It is to be [placed](Self::place) next, if it still exists.
     fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: DispatchFailure) {
         let Binding { node, model, source, accepted_at, .. } = self.unbind(id).expect("the request has an offer");
-        let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
+        let request = self.requests.get_mut(&id).expect("the request exists");
+        let is_local = node == self.own;
         // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
         let is_final = match &failure {
             DispatchFailure::Failed(error) => {

@@ -44,7 +44,8 @@ impl<R: Payload> Dispatcher<R> {
     pub(super) fn review(&mut self, now: Duration, cluster: &impl Cluster<R>) {
         self.reviews.last = now;
         let first = NodeId(self.reviews.next_node);
-        let (later, earlier) = (self.peers.range(first..), self.peers.range(..first));
+        let later = self.peers.range(first..);
+        let earlier = self.peers.range(..first);
         let nodes = later.chain(earlier).filter(|(_, peer)| !peer.unstarted.is_empty()).map(|(node, _)| *node);
         for node in Vec::from_iter(nodes.take(NODES_PER_REVIEW)) {
             self.reviews.next_node = node.0.wrapping_add(1);

@@ -241,7 +241,8 @@ impl<R: Payload> Dispatcher<R> {
             // The last holder may have become known between the two calls.
             (candidates, full) = self.candidates(now, &self.requests[&id], cluster);
         }
-        let (best, has_choice) = (candidates.iter().map(|(class, _)| *class).min(), candidates.len() > 1);
+        let best = candidates.iter().map(|(class, _)| *class).min();
+        let has_choice = candidates.len() > 1;
         let can_return = candidates.iter().any(|(_, it)| it.node == self.own && it.turn.is_none());
         let mut candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
         let is_background = is_background(self.requests[&id].job.tenant);
@@ -318,8 +319,9 @@ impl<R: Payload> Dispatcher<R> {
         request: &Request<R>,
         cluster: &impl Cluster<R>,
     ) -> (Vec<(Class, Candidate)>, Option<OfferRefusal>) {
-        let (Request { job, search, .. }, mut holders, mut full) =
-            (request, cluster.holders(&request.job.request), None);
+        let Request { job, search, .. } = request;
+        let mut holders = cluster.holders(&request.job.request);
+        let mut full = None;
         // The own node may turn out to be of no use, for example once it has loaded other weights.
         let is_local_only = match search.unfit.contains(&self.own) {
             true => search.losses >= 2 * MAX_LOSSES,
@@ -353,7 +355,8 @@ impl<R: Payload> Dispatcher<R> {
 impl<R> Request<R> {
     pub(super) fn demand(&self, cluster: &impl Cluster<R>) -> RouteRequest<'_> {
         let Self { job, tokens, left, .. } = self;
-        let (prompt, is_background) = (cluster.prompt(&job.request), is_background(job.tenant));
+        let prompt = cluster.prompt(&job.request);
+        let is_background = is_background(job.tenant);
         RouteRequest { prompt, generated: tokens.len(), max_tokens: job.max_tokens, left, is_background }
     }
 }
@@ -397,13 +400,15 @@ impl<R: Payload> Survey<'_, R> {
     }
 
     fn candidate(&self, Holder { node, model, shares_names, .. }: Holder) -> Option<(Class, Candidate)> {
-        let (row, peer, is_own) =
-            (self.ledger.node(node), self.dispatcher.peers.get(&node), node == self.dispatcher.own);
+        let row = self.ledger.node(node);
+        let peer = self.dispatcher.peers.get(&node);
+        let is_own = node == self.dispatcher.own;
         let is_draining = row.is_some_and(Row::is_leaving);
         if !is_own && (row.is_none() || is_draining) {
             return None;
         }
-        let (status, site) = (self.status(node), self.site(node));
+        let status = self.status(node);
+        let site = self.site(node);
         let of_seat = |seat: NodeId| match status {
             Some(status) => status.instances.iter().find(|(id, _)| id.node() == seat).copied(),
             None => {

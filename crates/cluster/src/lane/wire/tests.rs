@@ -117,7 +117,8 @@ fn a_hello_that_cannot_be_served_is_refused() {
         let new = LaneHello::new(hello.debtor, hello.shape, &layers, 320, hello.queries, hello.partial_key.clone());
         LaneHello { device_key: hello.device_key.clone(), ..new }
     };
-    let (shape_576, layers) = (KvShape { kv_heads: 1, head_dim: 288, ..shape }, vec![keys(1, 288, 0), keys(1, 288, 1)]);
+    let shape_576 = KvShape { kv_heads: 1, head_dim: 288, ..shape };
+    let layers = vec![keys(1, 288, 0), keys(1, 288, 1)];
     let latent = LaneHello { shape: shape_576, latent: Some(512), layers, ..hello() };
     let heads = decode(&latent).unwrap().attention()[1].heads;
     assert_eq!((heads.head_dim, heads.latent, rebuilt(&latent)), (576, Some(512), latent.clone()));

@@ -12,7 +12,8 @@ impl Node {
 
     /// Carries out all that follows from `input`. Returns the loads with their bytes, and the unloads with 0.
     fn run(&mut self, input: Input) -> Vec<(usize, u64)> {
-        let (mut actions, mut done) = (VecDeque::from(self.after(STAY * 4 * LOAD, input)), Vec::new());
+        let mut actions = VecDeque::from(self.after(STAY * 4 * LOAD, input));
+        let mut done = Vec::new();
         while let Some(action) = actions.pop_front() {
             actions.extend(match action {
                 Open(model) => self.feed(opened(model)),
@@ -207,7 +208,9 @@ fn a_quiet_model_joins_other_quiet_ones_rather_than_take_a_device() {
         let price = |site: &Site| SwapPrices::new(sites).price(site, id(model)).map(|it| it.wait + it.others).unwrap();
         sites.iter().min_by(|a, b| price(a).total_cmp(&price(b))).unwrap().id.0
     };
-    let (busy, full, single) = (site(1, &[0], 20_000, 90), site(2, &[2, 3], 500, 5), site(3, &[4], 500, 5));
+    let busy = site(1, &[0], 20_000, 90);
+    let full = site(2, &[2, 3], 500, 5);
+    let single = site(3, &[4], 500, 5);
     assert_eq!(cheapest(&[busy.clone(), full.clone(), single.clone()], 1), 3);
     // The busy model displaces one quiet model rather than two.
     let swap_prices = SwapPrices::new([&busy, &full, &single]);

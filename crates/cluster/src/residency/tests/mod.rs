@@ -90,7 +90,8 @@ fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
 
 #[test]
 fn a_model_that_cannot_be_opened_displaces_none_and_is_not_tried_again_at_once() {
-    let (mut node, cause) = (Node::serving(0), Problem("no such file".into()));
+    let mut node = Node::serving(0);
+    let cause = Problem("no such file".into());
     node.feed(request(1, 1));
     assert_eq!(node.feed(Input::Opened(1, Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
     assert_eq!(node.feed(request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
@@ -132,7 +133,8 @@ fn a_load_that_hangs_grows_dearer() {
 #[test]
 fn a_swap_waits_for_loans_that_fit_nowhere_else_and_is_then_declined() {
     let seats = vec![SeatOutlook { is_needed: true, ..SeatOutlook::default() }];
-    let (mut node, needed) = (Node::serving(0), Input::Tick(Outlook { seats, ..Outlook::default() }));
+    let mut node = Node::serving(0);
+    let needed = Input::Tick(Outlook { seats, ..Outlook::default() });
     node.feed(needed.clone());
     node.feed(request(1, 1));
     assert_eq!(node.feed(opened(1)), []);
@@ -287,7 +289,10 @@ fn a_partial_wake_loads_only_weights_and_only_for_updates_until_a_request_comple
 
 #[test]
 fn one_node_keeps_an_always_resident_model_and_another_replaces_it() {
-    let (mut keeper, second, other, spare) = (Node::serving(3), Node::serving(3), Node::serving(0), Node::serving(0));
+    let mut keeper = Node::serving(3);
+    let second = Node::serving(3);
+    let other = Node::serving(0);
+    let spare = Node::serving(0);
     let of = |own: Site, others: &[Site]| outlook(&own, (0..4).map(listed), others);
     assert!(of(second.site(2), &[keeper.site(1)]).pinned.is_empty());
     keeper.feed(Input::Tick(of(keeper.site(1), &[second.site(2)])));

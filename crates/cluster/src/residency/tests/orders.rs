@@ -63,7 +63,8 @@ impl Driver {
         let result = if value == 0 { Err(Problem("broken".into())) } else { Ok(()) };
         let input = match kind {
             0 | 1 => {
-                let (ticket, model) = (node.now.as_millis() as u64, value % MODELS);
+                let ticket = node.now.as_millis() as u64;
+                let model = value % MODELS;
                 self.waiting.insert(ticket, model);
                 self.updates.extend((value > MODELS).then_some(ticket));
                 if value > MODELS { Input::Update(ticket, model) } else { request(ticket, model) }

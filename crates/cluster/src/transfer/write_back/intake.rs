@@ -30,7 +30,8 @@ pub struct Accepted {
 impl Accepted {
     /// Allocates blocks for up to `limit` of the `names` that are not `stored` yet.
     fn allocate(pool: &Arc<KvPool>, names: &[BlockName], stored: Vec<bool>, limit: usize) -> Self {
-        let (mut cache, mut distinct) = (pool.cache(), BTreeSet::new());
+        let mut cache = pool.cache();
+        let mut distinct = BTreeSet::new();
         let missing = (0..names.len()).filter(|&at| !stored[at] && distinct.insert(names[at].hash)).take(limit);
         let (positions, blocks) = missing.map_while(|at| Some((at, (names[at], cache.allocate()?)))).unzip();
         Self { pool: pool.clone(), blocks, positions, stored, as_clean: false, limited: None }
@@ -83,7 +84,8 @@ impl Intake {
         });
         let (index, limit) = limits.max_by_key(|&(_, limit)| limit.min(names.len() - present))?;
 
-        let (limited, as_clean) = ((!is_lender).then_some(index), !is_lender && !draining);
+        let limited = (!is_lender).then_some(index);
+        let as_clean = !is_lender && !draining;
         let accepted = Accepted { as_clean, limited, ..Accepted::allocate(&pools[index], names, stored, limit) };
         if let Some(index) = limited {
             self.fetching[index] += accepted.blocks.len();
@@ -95,7 +97,8 @@ impl Intake {
     /// as that pool could lend.
     pub fn accept_migration(own: &Row, pools: &[Arc<KvPool>], to: InstanceId, names: &[BlockName]) -> Option<Accepted> {
         let index = usize::from(to.is_host_tier());
-        let (pool, tier) = (pools.get(index)?, own.tiers.get(index).filter(|_| own.service != Service::Draining)?);
+        let pool = pools.get(index)?;
+        let tier = own.tiers.get(index).filter(|_| own.service != Service::Draining)?;
         let tier = own.guest(pool.shape()).map_or(tier, |guest| &guest.usage);
         let stored = names.iter().map(|name| pool.cache().touch(&name.hash)).collect();
         Some(Accepted::allocate(pool, names, stored, tier.lend_cap.saturating_sub(tier.lent).min(tier.free) as usize))

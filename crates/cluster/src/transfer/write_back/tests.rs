@@ -50,8 +50,10 @@ fn demote_all(policy: &mut WriteBack, now: Duration) -> usize {
 
 #[test]
 fn a_flush_leaves_the_most_recently_used_blocks_in_the_host_tier() {
-    let (main, host) = (pool(40), pool(8));
-    let (names, mut policy) = (fill(&main, 1, 12), WriteBack::new(main, Some(host.clone())));
+    let main = pool(40);
+    let host = pool(8);
+    let names = fill(&main, 1, 12);
+    let mut policy = WriteBack::new(main, Some(host.clone()));
     assert_eq!((demote_all(&mut policy, START), policy.is_flushed()), (0, false));
     policy.flush();
     assert_eq!((demote_all(&mut policy, START), policy.is_flushed()), (12, true));
@@ -61,7 +63,8 @@ fn a_flush_leaves_the_most_recently_used_blocks_in_the_host_tier() {
 #[test]
 fn blocks_that_a_peer_has_fetched_are_evicted_first() {
     let pool = pool(6);
-    let (older, fetched) = (fill(&pool, 1, 3), fill(&pool, 2, 3));
+    let older = fill(&pool, 1, 3);
+    let fetched = fill(&pool, 2, 3);
     pool.cache().mark_duplicates(fetched.iter().map(|name| name.hash));
     fill(&pool, 3, 2);
     assert_eq!((held(&pool, &older), held(&pool, &fetched)), (range(0..3), range(0..1)));
@@ -69,7 +72,8 @@ fn blocks_that_a_peer_has_fetched_are_evicted_first() {
 
 #[test]
 fn a_host_tier_gives_up_the_blocks_that_have_long_been_unused() {
-    let (host, directory) = (pool(10), Directory::new(InstanceId(0)));
+    let host = pool(10);
+    let directory = Directory::new(InstanceId(0));
     let mut policy = WriteBack::new(pool(4), Some(host.clone()));
     let names = fill(&host, 1, 10);
     for epoch in 0..=STALE_EPOCHS {
@@ -97,9 +101,12 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: &[(Role, u32, f64)]) -> Self {
         let node = |(&(role, total, lend), id): (&(Role, u32, f64), u64)| {
-            let (control, creditor, cache) = (Vec::new(), Vec::new(), vec!["tcp://cache".into()]);
+            let control = Vec::new();
+            let creditor = Vec::new();
+            let cache = vec!["tcp://cache".into()];
             let lend_cap = (f64::from(total) * lend) as u32;
-            let (http, peers) = (String::new(), None);
+            let http = String::new();
+            let peers = None;
             let profile = Profile {
                 role,
                 model: None,
@@ -161,7 +168,8 @@ impl Cluster {
 
 #[test]
 fn the_coldest_blocks_are_demoted_until_reserve_and_demand_are_met() {
-    let (main, host) = (pool(40), pool(40));
+    let main = pool(40);
+    let host = pool(40);
     let mut policy = WriteBack::new(main.clone(), Some(host.clone()));
     let names = fill(&main, 1, 30);
     assert_eq!(demote_all(&mut policy, START), 0, "the free blocks are the reserve");
@@ -178,7 +186,8 @@ fn the_coldest_blocks_are_demoted_until_reserve_and_demand_are_met() {
 
 #[test]
 fn a_much_larger_host_tier_gets_everything_once() {
-    let (main, host) = (pool(10), pool(80));
+    let main = pool(10);
+    let host = pool(80);
     let mut policy = WriteBack::new(main.clone(), Some(host.clone()));
     let names = fill(&main, 1, 6);
     assert_eq!(demote_all(&mut policy, START), 6);
@@ -188,7 +197,8 @@ fn a_much_larger_host_tier_gets_everything_once() {
 
 #[test]
 fn a_small_host_tier_is_not_overwritten_and_the_scheduler_is_told() {
-    let (main, host) = (pool(40), pool(8));
+    let main = pool(40);
+    let host = pool(8);
     let mut policy = WriteBack::new(main.clone(), Some(host.clone()));
     fill(&main, 1, 40);
     main.cache().set_demand(30);
@@ -199,7 +209,8 @@ fn a_small_host_tier_is_not_overwritten_and_the_scheduler_is_told() {
 #[test]
 fn a_source_that_is_evicted_or_cleared_during_the_copy_is_not_named() {
     for clear in [false, true] {
-        let (main, host) = (pool(4), pool(64));
+        let main = pool(4);
+        let host = pool(64);
         let mut policy = WriteBack::new(main.clone(), Some(host.clone()));
         let names = fill(&main, 1, 4);
         let job = policy.next(START, &Directory::new(InstanceId(0))).unwrap();
@@ -217,7 +228,8 @@ fn a_source_that_is_evicted_or_cleared_during_the_copy_is_not_named() {
 
 #[test]
 fn a_failed_demotion_frees_its_blocks_and_is_retried_later() {
-    let (main, host) = (pool(4), pool(64));
+    let main = pool(4);
+    let host = pool(64);
     let mut policy = WriteBack::new(main.clone(), Some(host.clone()));
     fill(&main, 1, 4);
     let job = policy.next(START, &Directory::new(InstanceId(0))).unwrap();
@@ -363,7 +375,9 @@ fn a_drain_does_not_wait_for_a_lender_that_has_given_its_shape_no_share() {
 fn a_full_host_tier_moves_its_coldest_blocks_into_the_clean_blocks_of_a_peer() {
     let mut cluster = Cluster::new(&[(Role::Engine, 8, 1.0), (Role::Engine, 8, 1.0)]);
     let hosts = [pool(64), pool(64)];
-    let (own, kept, fetched) = (fill(&hosts[0], 1, 64), fill(&hosts[1], 2, 24), fill(&hosts[1], 3, 40));
+    let own = fill(&hosts[0], 1, 64);
+    let kept = fill(&hosts[1], 2, 24);
+    let fetched = fill(&hosts[1], 3, 40);
     hosts[1].cache().mark_duplicates(fetched.iter().map(|name| name.hash));
     let mut offer_of = |node: usize| {
         for (Node { pool, row, policy, .. }, host) in cluster.nodes.iter_mut().zip(&hosts) {

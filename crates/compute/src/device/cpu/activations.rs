@@ -47,7 +47,8 @@ fn scale(largest: f32) -> (f32, f32) {
 
 /// Quantizes one row for the int8 kernels of `dots`.
 pub(super) fn quantize(dots: DotIsa, x: &[f32], out: &mut [Block]) {
-    let (x, pairs) = (x.as_chunks().0, dots.adds_pairs());
+    let x = x.as_chunks().0;
+    let pairs = dots.adds_pairs();
     #[cfg(target_arch = "x86_64")]
     if std::is_x86_feature_detected!("avx2") {
         // SAFETY: the instruction set was detected at run time.
@@ -84,7 +85,8 @@ fn quantize_avx2(x: &[[f32; BLOCK]], out: &mut [Block], pairs: bool) {
         out.scale = cast(_mm_cvtsi128_si32(_mm_max_epi32(max, _mm_shuffle_epi32::<1>(max))));
     }
     for (x, out) in x.iter().zip(out) {
-        let (x, (scale, inverse)): ([__m256; 4], _) = (cast(*x), scale(out.scale));
+        let x: [__m256; 4] = cast(*x);
+        let (scale, inverse) = scale(out.scale);
         let eight = |i: usize| _mm256_cvtps_epi32(_mm256_mul_ps(x[i], _mm256_set1_ps(inverse)));
         let codes = _mm256_packs_epi16(_mm256_packs_epi32(eight(0), eight(1)), _mm256_packs_epi32(eight(2), eight(3)));
         // Each 128-bit half holds eight int8 values from the block's first half, then eight from its second.

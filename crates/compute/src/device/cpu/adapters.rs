@@ -31,7 +31,8 @@ struct Packed {
 
 impl Packed {
     fn new(first_column: usize, factors: &LowRank) -> Self {
-        let (inputs, outputs) = (factors.inputs(), factors.outputs());
+        let inputs = factors.inputs();
+        let outputs = factors.outputs();
         let padded = |scales: &[f32]| std::array::from_fn(|index| scales.get(index).copied().unwrap_or(0.0));
         let scales: Vec<_> = factors.scales.chunks(RANKS).map(padded).collect();
         let mut vectors = Vec::with_capacity(scales.len() * RANKS * (inputs + outputs));
@@ -102,11 +103,15 @@ impl Adapters {
             let rows = 1 + std::iter::from_fn(|| keys.next_if(|(_, next)| *next == key)).take(ROWS - 1).count();
             assert!(row + rows <= x.rows().min(out.rows()), "adapters: too many rows");
             if slot != NO_ADAPTER {
-                let (slot, updates) = (slot as usize, slots[slot as usize].get(site).map_or(0, Vec::len));
+                let updates = slots[slot as usize].get(site).map_or(0, Vec::len);
+                let slot = slot as usize;
                 jobs.extend((0..updates).map(|update| Job { row, rows, slot, site, update }));
             }
         }
-        let (stride, target, jobs, slots) = (out.cols(), Shared::new(out.as_mut_slice()), &*jobs, &*slots);
+        let stride = out.cols();
+        let target = Shared::new(out.as_mut_slice());
+        let jobs = &*jobs;
+        let slots = &*slots;
         threads.run(jobs.len(), 1, &|_, range| {
             for &Job { row, rows, slot, site, update } in &jobs[range] {
                 let update = &slots[slot][site][update];
@@ -162,7 +167,8 @@ impl AddLowRank<'_> {
             let [a_bits, b_bits] = [a, b].map(|vectors| vectors.as_ptr().cast::<u16>());
             // SAFETY: every column is below `inputs` or `outputs`, and every vector of `a` and `b` is that long.
             unsafe {
-                let (x, whole) = (self.x.as_ptr().add(first * inputs), inputs - inputs % S::LANES);
+                let x = self.x.as_ptr().add(first * inputs);
+                let whole = inputs - inputs % S::LANES;
                 let mut sums = [[S::splat(0.0); RANKS]; R];
                 for column in (0..whole).step_by(S::LANES) {
                     prefetch::<S>(a_bits, column);
@@ -183,7 +189,8 @@ impl AddLowRank<'_> {
                     }
                 }
 
-                let (out, whole) = (self.out.add(first * self.stride), outputs - outputs % S::LANES);
+                let out = self.out.add(first * self.stride);
+                let whole = outputs - outputs % S::LANES;
                 for column in (0..whole).step_by(S::LANES) {
                     prefetch::<S>(b_bits, column);
                     let weights = lanes!(S, RANKS, rank => S::load_f16(b_bits.add(rank * outputs + column)));
@@ -232,7 +239,8 @@ impl AdapterKernels for CpuDevice {
         let slot = slots.get_mut(slot).ok_or_else(|| DeviceError::Unsupported(format!("adapter slot {slot}")))?;
         *slot = sites.iter().map(|_| Vec::new()).collect();
         for update in updates {
-            let (columns, packed) = (update.check(sites, *limits)?, &mut slot[update.site]);
+            let columns = update.check(sites, *limits)?;
+            let packed = &mut slot[update.site];
             assert!(packed.iter().all(|other| other.first_column != columns.start), "a part has one update");
             packed.push(Packed::new(columns.start, &update.factors));
         }
@@ -259,7 +267,9 @@ mod tests {
 
     #[test]
     fn each_row_gets_its_own_adapter_whatever_the_other_rows_have() {
-        let (inputs, parts, width) = (43, vec![0..21, 21..56], 56);
+        let inputs = 43;
+        let parts = vec![0..21, 21..56];
+        let width = 56;
         let of_rows = [1, 1, 1, 1, 1, 1, NO_ADAPTER, 0, 2, 0, 0];
         for isa in [Isa::Avx512, Isa::Avx2, Isa::Portable].into_iter().filter(|isa| isa.available()) {
             let mut cpu = CpuDevice::new(CpuOptions { pin: false, isa: Some(isa), ..CpuOptions::default() }).unwrap();
@@ -278,7 +288,8 @@ mod tests {
             }
             let mut run = |of_rows: &[u32], x: &[f32]| {
                 let rows = of_rows.len();
-                let (mut input, mut out) = (Buffer::new(rows, inputs).unwrap(), Buffer::new(rows, width).unwrap());
+                let mut input = Buffer::new(rows, inputs).unwrap();
+                let mut out = Buffer::new(rows, width).unwrap();
                 input.as_mut_slice().copy_from_slice(x);
                 out.as_mut_slice().fill(1.0);
                 cpu.adapters.begin(of_rows, rows).unwrap();

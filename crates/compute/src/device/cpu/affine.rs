@@ -44,7 +44,8 @@ const IQ4_TABLE: [u8; 16] = numbers(IQ4, 1.0, IQ4_ZERO);
 const E2M1_TABLE: [u8; 16] = numbers(MXFP4, 2.0, E2M1_ZERO);
 
 const fn numbers(values: [f32; 16], factor: f32, zero: f32) -> [u8; 16] {
-    let (mut table, mut i) = ([0; 16], 0);
+    let mut table = [0; 16];
+    let mut i = 0;
     while i < 16 {
         table[i] = (values[i] * factor + zero) as u8;
         i += 1;
@@ -155,7 +156,8 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
             to.fifths(&block[4..8]);
         }
         DType::Q2K => {
-            let (d, min) = (half_at(block, 80), half_at(block, 82));
+            let d = half_at(block, 80);
+            let min = half_at(block, 82);
             let terms_at =
                 |j: usize| Terms { scale: d * f32::from(block[j] & 15), offset: -min * f32::from(block[j] >> 4) };
             to.planes(block, [2, 0], |j| [(16 + j / 4 * 32, j % 4 * 2), (0, 0)], terms_at);
@@ -166,7 +168,8 @@ pub fn read(dtype: DType, block: &[u8], codes: &mut [u8], terms: &mut [Terms]) {
             to.planes(block, [2, 1], |j| [(32 + j / 4 * 32, j % 4 * 2), (0, j)], terms_at);
         }
         DType::Q4K | DType::Q5K => {
-            let (min, fifth) = (half_at(block, 2), u32::from(dtype == DType::Q5K));
+            let min = half_at(block, 2);
+            let fifth = u32::from(dtype == DType::Q5K);
             let terms: [_; 8] = std::array::from_fn(|j| {
                 let (scale, times) = k_scale_min(&block[4..16], j);
                 Terms { scale: d * f32::from(scale), offset: -min * f32::from(times) }
@@ -255,7 +258,8 @@ mod tests {
                     _ => {}
                 }
                 let len = dtype.block_len();
-                let (mut codes, mut terms) = (vec![0; len], vec![Terms::default(); len / RUN]);
+                let mut codes = vec![0; len];
+                let mut terms = vec![Terms::default(); len / RUN];
                 read(dtype, &block, &mut codes, &mut terms);
                 let mut want = vec![0.0; len];
                 dequantize_row(dtype, &block, &mut want);

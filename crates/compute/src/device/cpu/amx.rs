@@ -160,7 +160,8 @@ impl AmxGemm<'_> {
                     let from = floats.add(2 * pair * PANEL);
                     let to = out.add((k / 2 + pair) * PANEL);
                     for i in 0..PANEL {
-                        let (even, odd) = (to_bf16(*from.add(i)), to_bf16(*from.add(PANEL + i)));
+                        let even = to_bf16(*from.add(i));
+                        let odd = to_bf16(*from.add(PANEL + i));
                         *to.add(i) = u32::from(even) | u32::from(odd) << 16;
                     }
                 }

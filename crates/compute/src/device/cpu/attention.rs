@@ -62,7 +62,8 @@ impl Stats {
     pub fn add(&mut self, other: Self) -> (f32, f32) {
         let max = if other.max > self.max { other.max } else { self.max };
         let factor = |score: f32| if score == max { 1.0 } else { (score - max).exp2() };
-        let (old, new) = (factor(self.max), factor(other.max));
+        let old = factor(self.max);
+        let new = factor(other.max);
         *self = Self { max, sum: self.sum * old + other.sum * new };
         (old, new)
     }
@@ -134,7 +135,8 @@ impl Attention {
     fn attend(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
         let Attend { shape, window, q, q_stride, seqs, runs, decoding, o_stride, lse_stride, .. } = job;
         let kv = KvView::new(job.pool, job.layer, shape);
-        let (d, heads) = (shape.head_dim, shape.heads);
+        let d = shape.head_dim;
+        let heads = shape.heads;
         assert!(heads % shape.kv_heads == 0, "query heads must be a multiple of KV heads");
         assert!(q_stride >= shape.q_width() && o_stride >= shape.q_width() && lse_stride >= heads);
         for seq in seqs {

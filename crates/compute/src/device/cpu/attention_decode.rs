@@ -79,8 +79,10 @@ impl Decode<'_> {
     #[inline(always)]
     unsafe fn attend_heads<S: Simd, const PAIRED: bool>(&self, dtype: KvDtype, from: usize, to: usize) {
         let kv = &self.kv;
-        let (d, padded) = (kv.head_dim, kv.head_dim.next_multiple_of(PAD));
-        let (vectors, heads) = (self.group, to - from);
+        let d = kv.head_dim;
+        let padded = kv.head_dim.next_multiple_of(PAD);
+        let vectors = self.group;
+        let heads = to - from;
         let all = heads * vectors;
         let tokens = kv.block_tokens.next_multiple_of(PAD);
         // SAFETY: `Decode::scratch` sizes the scratch buffer for all of these arrays.
@@ -120,7 +122,8 @@ impl Decode<'_> {
                 let count = high;
                 // Score all heads first, so that their exponentials overlap in the pipeline.
                 for head in 0..heads {
-                    let (q, scores) = (q.add(head * vectors * padded), scores.add(head * vectors * tokens));
+                    let q = q.add(head * vectors * padded);
+                    let scores = scores.add(head * vectors * tokens);
                     for first in (0..count).step_by(S::LANES) {
                         let keys = keys.wrapping_add(head * kv.head_bytes + first * kv.row_bytes());
                         let count = (count - first).min(S::LANES);
@@ -128,18 +131,21 @@ impl Decode<'_> {
                     }
                 }
                 for head in 0..heads {
-                    let (acc, scores) = (acc.add(head * vectors * padded), scores.add(head * vectors * tokens));
+                    let acc = acc.add(head * vectors * padded);
+                    let scores = scores.add(head * vectors * tokens);
                     self.online_softmax::<S>(run, scores, tokens, stats.add(2 * head * vectors), acc);
                 }
                 let ahead = (next as isize).wrapping_sub(values as isize);
                 for head in 0..heads {
-                    let (acc, scores) = (acc.add(head * vectors * padded), scores.add(head * vectors * tokens));
+                    let acc = acc.add(head * vectors * padded);
+                    let scores = scores.add(head * vectors * tokens);
                     for first in (0..count).step_by(VALUES) {
                         let values = values.wrapping_add(head * kv.head_bytes + first * kv.row_bytes());
                         let count = (count - first).min(VALUES);
                         let mut v = 0;
                         while v < vectors {
-                            let (acc, weights) = (acc.add(v * padded), scores.add(v * tokens + first));
+                            let acc = acc.add(v * padded);
+                            let weights = scores.add(v * tokens + first);
                             v += match vectors - v {
                                 1 => self.add_values::<S, 1, PAIRED>(dtype, values, ahead, count, weights, tokens, acc),
                                 2 => self.add_values::<S, 2, PAIRED>(dtype, values, ahead, count, weights, tokens, acc),
@@ -185,13 +191,16 @@ impl Decode<'_> {
         scores: *mut f32,
         tokens: usize,
     ) {
-        let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
+        let d = self.kv.head_dim;
+        let padded = self.kv.head_dim.next_multiple_of(PAD);
+        let row = self.kv.row_bytes();
         let width = d.next_multiple_of(S::LANES);
         if PAIRED && S::LANES == 8 {
             // With 8-lane vectors, score a few query vectors at a time without upcasting the keys into a tile.
             let mut v = 0;
             while v < self.group {
-                let (q, scores) = (q.wrapping_add(v * padded), scores.wrapping_add(v * tokens));
+                let q = q.wrapping_add(v * padded);
+                let scores = scores.wrapping_add(v * tokens);
                 // SAFETY: the callee has the same requirements as this function.
                 v += unsafe {
                     match self.group - v {
@@ -209,7 +218,8 @@ impl Decode<'_> {
         unsafe {
             for t in 0..count {
                 let key = keys.wrapping_add(t * row);
-                let (next, out) = (key.wrapping_offset(ahead), tile.wrapping_add(t * S::LANES));
+                let next = key.wrapping_offset(ahead);
+                let out = tile.wrapping_add(t * S::LANES);
                 if PAIRED {
                     upcast_pairs::<S>(key, d, next, out, S::LANES * S::LANES);
                 } else {
@@ -246,7 +256,9 @@ impl Decode<'_> {
         scores: *mut f32,
         tokens: usize,
     ) -> usize {
-        let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
+        let d = self.kv.head_dim;
+        let padded = self.kv.head_dim.next_multiple_of(PAD);
+        let row = self.kv.row_bytes();
         // SAFETY: as in `score`; the tile holds LANES sums per query vector.
         unsafe {
             for t in (0..count).step_by(2) {
@@ -312,7 +324,8 @@ impl Decode<'_> {
                 for t in (S::LANES..width).step_by(S::LANES) {
                     largest = S::max(largest, S::load(scores.add(t)));
                 }
-                let (old, sum) = (*stats.add(2 * v), *stats.add(2 * v + 1));
+                let old = *stats.add(2 * v);
+                let sum = *stats.add(2 * v + 1);
                 let max = old.max(S::largest(largest));
                 // If no key is visible yet, the maximum is −∞; any finite base avoids NaN.
                 let base = S::splat(max.max(f32::MIN));
@@ -352,7 +365,9 @@ impl Decode<'_> {
         tokens: usize,
         acc: *mut f32,
     ) -> usize {
-        let (d, padded, row) = (self.kv.head_dim, self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
+        let d = self.kv.head_dim;
+        let padded = self.kv.head_dim.next_multiple_of(PAD);
+        let row = self.kv.row_bytes();
         // SAFETY: `values` holds `count` rows; `weights` and `acc` are the scratch arrays of `attend_heads`.
         unsafe {
             let mut i = 0;
@@ -398,7 +413,8 @@ impl Decode<'_> {
         acc: *mut f32,
         i: usize,
     ) {
-        let (padded, row) = (self.kv.head_dim.next_multiple_of(PAD), self.kv.row_bytes());
+        let padded = self.kv.head_dim.next_multiple_of(PAD);
+        let row = self.kv.row_bytes();
         // SAFETY: as in `add_values`.
         unsafe {
             // If registers allow, use two sets of accumulators to hide FMA latency.

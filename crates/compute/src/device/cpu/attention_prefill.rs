@@ -104,7 +104,8 @@ impl Kernel for Prefill<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let kv = &self.kv;
-        let (d, padded) = (kv.head_dim, kv.head_dim.next_multiple_of(super::attention::PAD));
+        let d = kv.head_dim;
+        let padded = kv.head_dim.next_multiple_of(super::attention::PAD);
         let buffers = self.buffers(padded);
         let first_row = self.position + (self.lane / self.group) as u32;
         let last_row = self.position + ((self.lane + self.lanes - 1) / self.group) as u32;
@@ -140,7 +141,8 @@ impl Kernel for Prefill<'_> {
                         S::LANES,
                     );
                     if kv.latent.is_none() {
-                        let (value, to) = (key.add(kv.kv_heads * kv.head_bytes), buffers.values.add(count * padded));
+                        let value = key.add(kv.kv_heads * kv.head_bytes);
+                        let to = buffers.values.add(count * padded);
                         upcast::<S>(value, d, kv.dtype, value.wrapping_offset(ahead), to, S::LANES);
                     }
                     positions[count] = position;
@@ -217,13 +219,15 @@ impl Prefill<'_> {
                 // Scores `[token][lane]`.
                 gemm::<S, V>(buffers.keys, padded, 1, q, d, count, buffers.scores, false);
                 let rows = buffers.rows.add(panel * PANEL);
-                let (first, last) = (*rows, *rows.add(PANEL - 1));
+                let first = *rows;
+                let last = *rows.add(PANEL - 1);
                 let masked = newest > first || oldest < self.window_start(last);
                 for v in 0..V {
                     let lane = panel * PANEL + v * S::LANES;
                     let scores = buffers.scores.add(v * S::LANES);
                     if masked {
-                        let (rows, span) = (S::load_i(buffers.rows.add(lane)), S::load_i(buffers.spans.add(lane)));
+                        let rows = S::load_i(buffers.rows.add(lane));
+                        let span = S::load_i(buffers.spans.add(lane));
                         for t in 0..count {
                             let at = scores.add(t * PANEL);
                             let position = S::splat_i(positions[t]);
@@ -320,7 +324,8 @@ unsafe fn gemm<S: Simd, const V: usize>(
             let by_six = rows / 12 * 12;
             for row in (0..by_six).step_by(6) {
                 for half in 0..V / 2 {
-                    let (at, x) = (half * 2 * S::LANES, x.add(row * xr));
+                    let at = half * 2 * S::LANES;
+                    let x = x.add(row * xr);
                     micro::<S, 6, 2>(x, xr, xk, w.add(at), k, 6, c.add(row * PANEL + at), PANEL, load, None);
                 }
             }

@@ -254,7 +254,9 @@ proptest! {
 
 /// Bit patterns of a row's attention outputs and log-sum-exps.
 fn bits(case: &Case, row: u32, (o, lse): &(Vec<f32>, Vec<f32>)) -> Vec<u32> {
-    let (width, heads, row) = (case.shape.q_width(), case.shape.heads, row as usize);
+    let width = case.shape.q_width();
+    let heads = case.shape.heads;
+    let row = row as usize;
     o[row * width..][..width].iter().chain(&lse[row * heads..][..heads]).map(|x| x.to_bits()).collect()
 }
 
@@ -307,7 +309,8 @@ fn assert_rows_match_plain_steps(case: &Case, threads: usize) {
     for isa in isas() {
         let all = case.run_with(isa, threads, &case.seqs, &case.runs, Some(case.rows));
         for (seq, offset) in case.seqs.iter().flat_map(|seq| (0..seq.rows).map(move |offset| (seq, offset))) {
-            let (row, position) = (seq.row + offset, seq.position + offset);
+            let row = seq.row + offset;
+            let position = seq.position + offset;
             let oldest = case.window.map_or(0, |window| position.saturating_sub(window.tokens()));
             let held = runs_of(seq, &case.runs).iter().filter(|run| run.position + run.tokens > oldest);
             let written = |run: &KvRun| KvRun { tokens: run.tokens.min(position + 1 - run.position), ..*run };
@@ -360,7 +363,8 @@ fn rounds_of_spans_do_not_change_the_bits() {
 #[test]
 fn only_a_large_batch_shares_a_prefix() {
     let same_prefix = |sequences: usize| {
-        let (dtype, seqs) = (KvDtype::Bf16, vec![(3, 300, false); sequences]);
+        let dtype = KvDtype::Bf16;
+        let seqs = vec![(3, 300, false); sequences];
         let spec = Spec {
             kv_heads: 1,
             group: 8,

@@ -66,7 +66,8 @@ impl ReadSweep {
 
     /// Reads the buffer once and returns bytes per second.
     pub fn sweep(&mut self) -> f64 {
-        let (isa, data) = (self.isa, self.data.f32s());
+        let isa = self.isa;
+        let data = self.data.f32s();
         let start = Instant::now();
         self.threads.run(data.len(), 1 << 18, &|_, range| {
             // SAFETY: the instruction set was detected at run time.
@@ -94,7 +95,8 @@ impl Kernel for Peak {
         // SAFETY: the instruction set is available, and no memory is accessed.
         unsafe {
             let mut acc = [S::splat(1.0); 12];
-            let (a, b) = (S::splat(std::hint::black_box(0.999)), S::splat(std::hint::black_box(1e-3)));
+            let a = S::splat(std::hint::black_box(0.999));
+            let b = S::splat(std::hint::black_box(1e-3));
             for _ in 0..self.0 {
                 for acc in &mut acc {
                     *acc = S::fma(*acc, a, b);

@@ -128,10 +128,13 @@ pub(super) fn dequantize(dtype: DType, block: &[u8], out: &mut [f32; 256]) {
 // three bits for each of four.
 
 const POINTS_IQ1: [u16; 2048] = {
-    let (mut points, mut found, mut number) = ([0; 2048], 0, 0);
+    let mut points = [0; 2048];
+    let mut found = 0;
+    let mut number = 0;
     while number < 6561 {
         if IQ1_BITMAP[number / 64] >> (number % 64) & 1 == 1 {
-            let (mut rest, mut k) = (number, 0);
+            let mut rest = number;
+            let mut k = 0;
             while k < 8 {
                 points[found] |= ((rest % 3) as u16) << (2 * k);
                 rest /= 3;

@@ -37,7 +37,8 @@ fn rotate_end(head: &mut [f32], angles: impl ExactSizeIterator<Item = (f32, f32)
 
 /// The address of the entry that the token at `position` completes in `block`.
 fn entry_at(pool: &KvPool, layer: &EntryLayer, block: u32, position: usize) -> *mut u8 {
-    let (shape, slot) = (pool.shape(), layer.slot(position));
+    let shape = pool.shape();
+    let slot = layer.slot(position);
     let block_tokens = shape.block_tokens as usize;
     assert!(block < pool.blocks() && slot / block_tokens < shape.layers as usize, "an entry is outside the pool");
     let offset = pool.offset(slot / block_tokens, block) + slot % block_tokens * (shape.layer_bytes() / block_tokens);
@@ -66,7 +67,8 @@ impl Sums<'_> {
         for i in 0..sum.len() {
             let gate = gates[i] + bias[i];
             let new_top = top[i].max(gate);
-            let (kept, weight) = ((top[i] - new_top).exp(), (gate - new_top).exp());
+            let kept = (top[i] - new_top).exp();
+            let weight = (gate - new_top).exp();
             (top[i], total[i], sum[i]) = (new_top, total[i] * kept + weight, sum[i] * kept + weight * values[i]);
         }
     }
@@ -81,7 +83,9 @@ impl Sums<'_> {
 
 impl CompressedKernels for CpuDevice {
     fn rotate_ends(&mut self, rope: usize, how: EndRotation<'_, Vector>, dim: usize, x: &mut Buffer) {
-        let (step, isa, sign) = (&self.step, self.isa, if matches!(how, EndRotation::Backward) { -1.0 } else { 1.0 });
+        let step = &self.step;
+        let isa = self.isa;
+        let sign = if matches!(how, EndRotation::Backward) { -1.0 } else { 1.0 };
         assert!(x.cols().is_multiple_of(dim), "rotating heads: shape mismatch");
         for_each_row(&mut self.threads, step.rows(), x, |row, heads| {
             let rotation = step.rotation(rope, row);
@@ -103,9 +107,12 @@ impl CompressedKernels for CpuDevice {
         x: &Buffer,
         entries: &mut Buffer,
     ) {
-        let (shape @ CompressorShape { dim, ratio, groups }, bias) = (compressor.shape, compressor.bias.as_slice());
-        let (input, rope, isa, width) =
-            (&self.step.groups[StateLayer::GROUP], self.step.rope(rope), self.isa, shape.width());
+        let shape @ CompressorShape { dim, ratio, groups } = compressor.shape;
+        let bias = compressor.bias.as_slice();
+        let input = &self.step.groups[StateLayer::GROUP];
+        let rope = self.step.rope(rope);
+        let isa = self.isa;
+        let width = shape.width();
         State::check(input, state.layer, pool, (shape.state_rows(), state.row_len));
         assert!(dim <= state.row_len && [x.cols(), entries.cols()] == [2 * width, dim], "compressing: shape mismatch");
         let entries = Shared::new(entries.as_mut_slice());
@@ -120,8 +127,9 @@ impl CompressedKernels for CpuDevice {
                     Sums(std::array::from_fn(|part| std::slice::from_raw_parts_mut(row(part), dim)))
                 };
                 for (row, position) in (seq.row as usize..).zip(seq.position as usize..).take(seq.rows as usize) {
-                    let (entry, member, (values, gates)) =
-                        (position / ratio, position % ratio, x.row(row).split_at(width));
+                    let entry = position / ratio;
+                    let member = position % ratio;
+                    let (values, gates) = x.row(row).split_at(width);
                     for (part, first) in (0..groups).map(|part| (part, part * dim)) {
                         let mut sums = sums(entry + groups - 1 - part);
                         if position == 0 {
@@ -188,8 +196,11 @@ impl CompressedKernels for CpuDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let (Self { threads, step, isa, .. }, &WindowAttention { heads: shape, tokens, state, .. }) = (self, attention);
-        let (input, heads, dim) = (&step.groups[StateLayer::GROUP], shape.heads, shape.head_dim);
+        let Self { threads, step, isa, .. } = self;
+        let &WindowAttention { heads: shape, tokens, state, .. } = attention;
+        let input = &step.groups[StateLayer::GROUP];
+        let heads = shape.heads;
+        let dim = shape.head_dim;
         State::check(input, state.layer, pool, (tokens, state.row_len));
         check_entry_size(pool, dim);
         let widths = [q.cols(), o.cols(), lse.cols(), keys.cols(), state.row_len];
@@ -199,7 +210,9 @@ impl CompressedKernels for CpuDevice {
             // SAFETY: no other thread runs.
             (0..tokens).for_each(|row| _ = unsafe { window.begin_row(row) });
         }
-        let (o, lse, parts) = (Shared::new(o.as_mut_slice()), Shared::new(lse.as_mut_slice()), heads.div_ceil(HEADS));
+        let o = Shared::new(o.as_mut_slice());
+        let lse = Shared::new(lse.as_mut_slice());
+        let parts = heads.div_ceil(HEADS);
         threads.run(step.rows() * parts, 1, &|_, range| {
             for (row, part) in range.map(|item| (item / parts, item % parts)) {
                 let Range { start, end } = row * heads + part * HEADS..row * heads + heads.min((part + 1) * HEADS);
@@ -207,11 +220,13 @@ impl CompressedKernels for CpuDevice {
                     let input = &step.groups[layer.group];
                     runs_of(sequence_of(&input.seqs, row), &input.runs)
                 });
-                let (window, q) = (window_of(sequence_of(&input.seqs, row)), &q.as_slice()[start * dim..end * dim]);
+                let window = window_of(sequence_of(&input.seqs, row));
+                let q = &q.as_slice()[start * dim..end * dim];
                 // SAFETY: each work item has its own heads of its own row, and nothing writes to the pool. All sizes
                 // were checked.
                 unsafe {
-                    let (o, lse) = (o.range(start * dim..end * dim), lse.range(start..end));
+                    let o = o.range(start * dim..end * dim);
+                    let lse = lse.range(start..end);
                     dispatch(*isa, Attend { isa: *isa, attention, pool, window, blocks, keys, row, q, o, lse });
                 }
             }
@@ -286,9 +301,12 @@ impl Kernel for Attend<'_> {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(mut self) {
-        let (WindowAttention { heads, tokens, entries, continues, .. }, keys) = (*self.attention, self.keys);
-        let (first_row, start) = (self.window.seq.row as usize, self.window.seq.position as usize);
-        let (end, mut entry) = (start + self.row - first_row + 1, [0.0; MAX_COMPRESSED_DIM]);
+        let WindowAttention { heads, tokens, entries, continues, .. } = *self.attention;
+        let keys = self.keys;
+        let first_row = self.window.seq.row as usize;
+        let start = self.window.seq.position as usize;
+        let end = start + self.row - first_row + 1;
+        let mut entry = [0.0; MAX_COMPRESSED_DIM];
         if !continues {
             self.lse.fill(f32::NEG_INFINITY);
         }

@@ -31,19 +31,23 @@ pub(super) fn run(
     pool: &KvPool,
     DeltaBuffers { qkvz, gates, by_channel, convolved, out }: DeltaBuffers<'_, Buffer>,
 ) {
-    let (shape, rows) = (&net.shape, input.slots.len());
-    let (channels, width) = (shape.channels(), shape.value_width());
+    let shape = &net.shape;
+    let rows = input.slots.len();
+    let channels = shape.channels();
+    let width = shape.value_width();
     assert!(shape.fits(pool.shape()) && shape.key_dim <= MAX_KEY_DIM && shape.taps <= DeltaShape::MAX_TAPS);
     assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
     assert!(qkvz.cols() == shape.inputs() && convolved.cols() == channels && out.cols() == width);
     let widths = (shape.rule == UpdateRule::DeltaByChannel).then_some([shape.decays(), width]);
     assert!(by_channel.map(|buffers| buffers.map(Buffer::cols)) == widths);
-    let (qkvz, gates) = (&*qkvz, &*gates);
+    let qkvz = &*qkvz;
+    let gates = &*gates;
     let round_all =
         |values: &mut [f32]| round.into_iter().for_each(|round| values.iter_mut().for_each(|x| *x = round(*x)));
     let state = |seq: usize| State::new(pool, input, &input.seqs[seq], shape.value_dim, layer);
 
-    let (pieces, target) = (channels.div_ceil(shape.value_dim), Shared::new(convolved.as_mut_slice()));
+    let pieces = channels.div_ceil(shape.value_dim);
+    let target = Shared::new(convolved.as_mut_slice());
     threads.run(input.seqs.len() * pieces, (64 / rows.max(1)).max(1), &|_, range| {
         for item in range {
             // SAFETY: each work item has its own channels of its own sequence.
@@ -51,7 +55,8 @@ pub(super) fn run(
         }
     });
     round_all(&mut convolved.as_mut_slice()[..rows * channels]);
-    let (is_delta, target) = (shape.rule != UpdateRule::Mamba2, Shared::new(convolved.as_mut_slice()));
+    let is_delta = shape.rule != UpdateRule::Mamba2;
+    let target = Shared::new(convolved.as_mut_slice());
     threads.run(if is_delta { rows } else { 0 }, 8, &|_, range| {
         for row in range {
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
@@ -64,11 +69,14 @@ pub(super) fn run(
         }
     });
 
-    let (convolved, out) = (&*convolved, &Shared::new(out.as_mut_slice()));
-    let (a, z) = (by_channel.map(|[a, _]| a), |row| by_channel.map_or(&qkvz.row(row)[channels..], |[_, z]| z.row(row)));
+    let convolved = &*convolved;
+    let out = &Shared::new(out.as_mut_slice());
+    let a = by_channel.map(|[a, _]| a);
+    let z = |row| by_channel.map_or(&qkvz.row(row)[channels..], |[_, z]| z.row(row));
     threads.run(input.seqs.len() * shape.value_heads, 1, &|_, range| {
         for item in range {
-            let (state, head) = (&state(item / shape.value_heads), item % shape.value_heads);
+            let state = &state(item / shape.value_heads);
+            let head = item % shape.value_heads;
             // SAFETY: each work item has its own head of its own sequence, in the state and in the output.
             unsafe { dispatch(isa, Recurrence { net, state, head, convolved, gates, a, out }) };
             if !is_delta {
@@ -89,7 +97,8 @@ pub(super) fn run(
     let Some(skip) = &net.skip else { return };
     threads.run(rows, 4, &|_, range| {
         for row in range {
-            let (v, z) = (&convolved.row(row)[channels - width..], &qkvz.row(row)[channels..]);
+            let v = &convolved.row(row)[channels - width..];
+            let z = &qkvz.row(row)[channels..];
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
             let out = unsafe { out.range(row * width..(row + 1) * width) };
             round_all(out);
@@ -116,8 +125,12 @@ fn mamba_norm(net: &DeltaNet<Vector>, skip: &[f32], v: &[f32], z: &[f32], out: &
 /// # Safety
 /// No other thread may access these channels of the sequence, in the state or in `out`.
 unsafe fn convolve(net: &DeltaNet<Vector>, state: &State<'_>, piece: usize, x: &Buffer, out: &Shared<'_, f32>) {
-    let (shape, first_row, rows) = (&net.shape, state.seq.row as usize, state.seq.rows as usize);
-    let (channels, kept, first) = (shape.channels(), shape.taps - 1, piece * shape.value_dim);
+    let shape = &net.shape;
+    let first_row = state.seq.row as usize;
+    let rows = state.seq.rows as usize;
+    let channels = shape.channels();
+    let kept = shape.taps - 1;
+    let first = piece * shape.value_dim;
     let len = shape.value_dim.min(channels - first);
     let mut history = [std::ptr::null_mut(); DeltaShape::MAX_TAPS];
     for (age, history) in history[..kept].iter_mut().enumerate() {
@@ -181,8 +194,10 @@ impl Kernel for Recurrence<'_> {
         for first in (0..value_dim).step_by(COLUMNS) {
             let len = COLUMNS.min(value_dim - first);
             for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
-                let (x, gates) = (convolved.row(row), gates.row(row));
-                let (rate, bias) = (net.rate.as_slice()[head], net.time_bias.as_slice());
+                let x = convolved.row(row);
+                let gates = gates.row(row);
+                let rate = net.rate.as_slice()[head];
+                let bias = net.time_bias.as_slice();
                 let (alpha, beta) = if let Some(a) = a {
                     for (line, i) in matrix[..key_dim].iter().zip(head * key_dim..) {
                         let alpha = (net.least_log_decay * sigmoid(-rate * (a.row(row)[i] + bias[i]))).exp();
@@ -236,7 +251,8 @@ impl Token<'_> {
     /// The caller must have exclusive access to these columns of the rows in `matrix`.
     #[inline(always)]
     unsafe fn apply(&self, matrix: &[*mut f32], first: usize, len: usize, out: &mut [f32]) {
-        let (mut delta, mut sum) = ([0f32; COLUMNS], [0f32; COLUMNS]);
+        let mut delta = [0f32; COLUMNS];
+        let mut sum = [0f32; COLUMNS];
         let recalled = if self.rule == UpdateRule::Mamba2 { &[] } else { matrix };
         for (row, k) in recalled.iter().zip(self.k) {
             // SAFETY: guaranteed by the caller.

@@ -128,7 +128,8 @@ impl Steps for CpuDevice {
     }
 
     fn join_halves(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &mut Buffer) -> Result<()> {
-        let (len, end) = (self.step.rows() * first.cols(), step.tokens.len() * first.cols());
+        let len = self.step.rows() * first.cols();
+        let end = step.tokens.len() * first.cols();
         first.as_mut_slice()[end - len..end].copy_from_slice(&second.as_slice()[..len]);
         self.set_rows(step, pool)
     }
@@ -144,7 +145,8 @@ impl LayerKernels for CpuDevice {
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
-        let (cols, stride) = (x.cols(), out.cols());
+        let cols = x.cols();
+        let stride = out.cols();
         // Later matmuls run on the gathered rows, so count the decode rows among them.
         self.matmul.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
         self.adapters.gather(rows);
@@ -188,7 +190,8 @@ impl LayerKernels for CpuDevice {
     }
 
     fn copy_slice(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
-        let (cols, width) = (out.cols(), x.cols().min(out.cols()));
+        let cols = out.cols();
+        let width = x.cols().min(out.cols());
         let slice = first..first + width;
         for (row, to) in out.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
             if cols == width {
@@ -209,8 +212,8 @@ impl LayerKernels for CpuDevice {
 
     fn reorder_parts(&mut self, x: &Buffer, rows: usize, parts: usize, order: PartOrder, out: &mut Buffer) {
         assert!(x.cols() == out.cols() && x.cols().is_multiple_of(parts), "reordering parts: shape mismatch");
-        let (width, [outer, inner]) =
-            (x.cols() / parts, if order == PartOrder::ByRow { [rows, parts] } else { [parts, rows] });
+        let width = x.cols() / parts;
+        let [outer, inner] = if order == PartOrder::ByRow { [rows, parts] } else { [parts, rows] };
         for (index, to) in out.as_mut_slice()[..rows * x.cols()].chunks_exact_mut(width).enumerate() {
             to.copy_from_slice(&x.as_slice()[(index % inner * outer + index / inner) * width..][..width]);
         }
@@ -309,7 +312,8 @@ impl MixerKernels for CpuDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let (o_stride, lse_stride) = (o.cols(), lse.cols());
+        let o_stride = o.cols();
+        let lse_stride = lse.cols();
         let job = Attend {
             shape,
             window,
@@ -329,7 +333,8 @@ impl MixerKernels for CpuDevice {
     }
 
     fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
-        let (sinks, stride) = (sinks.as_slice(), o.cols());
+        let sinks = sinks.as_slice();
+        let stride = o.cols();
         let head_dim = stride / sinks.len();
         for (r, o) in o.as_mut_slice().chunks_exact_mut(stride).enumerate().take(rows) {
             for ((o, lse), sink) in o.chunks_exact_mut(head_dim).zip(lse.row(r)).zip(sinks) {
@@ -340,7 +345,8 @@ impl MixerKernels for CpuDevice {
     }
 
     fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, sinks: Option<&Vector>, o: &mut Buffer) {
-        let (heads, cols) = (lse.cols() / part.count as usize, o.cols());
+        let heads = lse.cols() / part.count as usize;
+        let cols = o.cols();
         for (row, o) in o.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
             for (head, o) in o.chunks_exact_mut(cols / heads).enumerate() {
                 let own = lse.row(row)[part.index as usize * heads + head];

@@ -101,9 +101,11 @@ impl EncoderKernels for CpuDevice {
     }
 
     fn embed_batch(&mut self, tables: &EmbeddingTables<Table>, out: &mut Buffer) {
-        let (rows, isa) = (&self.encoder.batch.rows, self.isa);
+        let rows = &self.encoder.batch.rows;
+        let isa = self.isa;
         for_each_row(&mut self.threads, rows.len(), out, &|index, out| {
-            let (row, mut term) = (rows[index], vec![0.0; out.len()]);
+            let row = rows[index];
+            let mut term = vec![0.0; out.len()];
             tables.words.read_row(row.token, out);
             out.iter_mut().for_each(|x| *x *= tables.scale);
             for (table, index) in [(&tables.types, row.token_type), (&tables.positions, row.position)] {
@@ -116,7 +118,9 @@ impl EncoderKernels for CpuDevice {
     }
 
     fn norm_in_place(&mut self, x: &mut Buffer, norm: Norm<'_, Vector>, bias: Option<&Vector>, copy: &mut Buffer) {
-        let (rows, cols, isa) = (self.encoder.batch.rows.len(), x.cols(), self.isa);
+        let rows = self.encoder.batch.rows.len();
+        let cols = x.cols();
+        let isa = self.isa;
         assert!(copy.cols() == cols && rows <= copy.rows(), "norm: shape mismatch");
         let copy = Shared::new(copy.as_mut_slice());
         for_each_row(&mut self.threads, rows, x, &|row, x| {
@@ -130,7 +134,8 @@ impl EncoderKernels for CpuDevice {
     }
 
     fn project(&mut self, x: &Buffer, layer: &Projection<Weights, Vector>, add: bool, out: &mut Buffer) {
-        let (rows, bias) = (self.encoder.batch.rows.len(), layer.bias.as_ref());
+        let rows = self.encoder.batch.rows.len();
+        let bias = layer.bias.as_ref();
         match &layer.weight {
             Weights::Panels(matrix) => self.matmul.run(&mut self.threads, x, rows, (matrix, bias), add, out),
             #[cfg(target_arch = "x86_64")]
@@ -142,7 +147,9 @@ impl EncoderKernels for CpuDevice {
     }
 
     fn add_mlp(&mut self, x: &Buffer, mlp: &Mlp<Weights, Vector>, [up, hidden]: &mut [Buffer; 2], out: &mut Buffer) {
-        let (rows, isa, cols) = (self.encoder.batch.rows.len(), self.isa, hidden.cols());
+        let rows = self.encoder.batch.rows.len();
+        let isa = self.isa;
+        let cols = hidden.cols();
         self.project(x, &mlp.up, false, up);
         let activate_part = |row: usize, first: usize, part: &mut [f32]| {
             activate(isa, mlp.activation, part, mlp.is_gated.then(|| &up.row(row)[cols + first..][..part.len()]));
@@ -157,7 +164,8 @@ impl EncoderKernels for CpuDevice {
             }
             #[cfg(target_arch = "x86_64")]
             Weights::Groups(matrix) => {
-                let (workers, bias) = ((&mut self.threads, &mut self.encoder.groups), mlp.down.bias.as_ref());
+                let workers = (&mut self.threads, &mut self.encoder.groups);
+                let bias = mlp.down.bias.as_ref();
                 matrix.multiply(workers, (up, rows), Some(&activate_part), bias.map(Vector::as_slice), true, out);
             }
         }
@@ -170,8 +178,9 @@ impl EncoderKernels for CpuDevice {
         table: &Vector,
         qkv: &mut Buffer,
     ) {
-        let (rows, isa, AttentionShape { heads, kv_heads, head_dim, .. }) =
-            (&self.encoder.batch.rows, self.isa, *shape);
+        let rows = &self.encoder.batch.rows;
+        let isa = self.isa;
+        let AttentionShape { heads, kv_heads, head_dim, .. } = *shape;
         let is_normed =
             |norms: HeadNorms<'_, Vector>| [norms.q, norms.k].iter().all(|it| it.as_slice().len() == head_dim);
         assert!(qkv.cols() == shape.qkv_width() && norms.is_none_or(is_normed), "RoPE: shape mismatch");
@@ -203,20 +212,27 @@ impl EncoderKernels for CpuDevice {
         qkv: &Buffer,
         out: &mut Buffer,
     ) {
-        let (EncoderState { batch, items, scratch, .. }, isa, d) = (&mut self.encoder, self.isa, shape.head_dim);
-        let (rows, longest, out_stride) = (batch.rows.len(), batch.longest(), out.cols());
+        let EncoderState { batch, items, scratch, .. } = &mut self.encoder;
+        let isa = self.isa;
+        let d = shape.head_dim;
+        let rows = batch.rows.len();
+        let longest = batch.longest();
+        let out_stride = out.cols();
         let is_shaped = qkv.cols() == shape.qkv_width() && out_stride == shape.q_width();
         let is_reserved =
             scratch.first().is_some_and(|it| it.f32s().len() >= encoder_attention::scratch_len(longest, d));
         assert!(is_shaped && is_reserved && rows <= qkv.rows().min(out.rows()), "attention: shape mismatch");
-        let (target, scratch) = (Shared::new(out.as_mut_slice()), Shared::new(scratch));
+        let target = Shared::new(out.as_mut_slice());
+        let scratch = Shared::new(scratch);
         let grain = grain(longest * longest * d / 16);
         self.threads.run(items.len() * shape.heads, grain, &|thread, range| {
             // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] }.f32s_mut();
             for index in range {
-                let ((input, query), head) = (items[index / shape.heads], index % shape.heads);
-                let (first, len) = (input.first as usize, input.rows as usize);
+                let (input, query) = items[index / shape.heads];
+                let head = index % shape.heads;
+                let first = input.first as usize;
+                let len = input.rows as usize;
                 let key = shape.q_width() + head / (shape.heads / shape.kv_heads) * d;
                 let of_head = |bias: &'_ Vector| {
                     let all = bias.as_slice().len() / shape.heads;
@@ -242,10 +258,13 @@ impl EncoderKernels for CpuDevice {
     }
 
     fn pool_inputs(&mut self, x: &Buffer, mode: PoolingMode, first: usize, out: &mut Buffer) {
-        let (inputs, isa) = (&self.encoder.batch.inputs, self.isa);
+        let inputs = &self.encoder.batch.inputs;
+        let isa = self.isa;
         for_each_row(&mut self.threads, inputs.len(), out, &|index, out| {
-            let (input, out) = (inputs[index], &mut out[first..first + x.cols()]);
-            let (pooled, row) = (input.skipped..input.rows, |index: u32| x.row((input.first + index) as usize));
+            let input = inputs[index];
+            let out = &mut out[first..first + x.cols()];
+            let pooled = input.skipped..input.rows;
+            let row = |index: u32| x.row((input.first + index) as usize);
             let weight = |index: u32| if mode == PoolingMode::WeightedMean { (index + 1) as f32 } else { 1.0 };
             match mode {
                 PoolingMode::Cls => out.copy_from_slice(row(input.skipped)),
@@ -275,7 +294,8 @@ fn add_scaled(isa: Isa, into: &mut [f32], from: &[f32], factor: f32) {
 }
 
 pub(super) fn layer_norm(isa: Isa, x: &mut [f32], norm: Norm<'_, Vector>, bias: &Vector) {
-    let (weight, bias) = (norm.weight.as_slice(), bias.as_slice());
+    let weight = norm.weight.as_slice();
+    let bias = bias.as_slice();
     assert!(weight.len() == x.len() && bias.len() == x.len(), "norm length differs from its input");
     // SAFETY: the lengths were checked, and `isa` is the device's.
     unsafe { dispatch(isa, LayerNorm { x, weight, bias, eps: norm.eps }) };

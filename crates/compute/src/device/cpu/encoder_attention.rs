@@ -45,7 +45,8 @@ impl Kernel for HeadAttention<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let Self { qkv, stride, columns, head_dim: d, window, .. } = self;
-        let (rows, width) = (qkv.len() / stride, 2 * S::LANES);
+        let rows = qkv.len() / stride;
+        let width = 2 * S::LANES;
         let visible =
             |queries: &Range<usize>| (queries.start + 1).saturating_sub(window)..rows.min(queries.end + window - 1);
         let (transposed, rest) = self.scratch.split_at_mut((d + MAX_TILE) * PANEL);
@@ -77,7 +78,8 @@ impl Kernel for HeadAttention<'_> {
                 if self.bias.is_some() {
                     for (index, key) in seen.clone().enumerate() {
                         for at in [0, S::LANES] {
-                            let (score, term) = (scores.add(index * width + at), &bias[rows - 1 + first - key + at..]);
+                            let score = scores.add(index * width + at);
+                            let term = &bias[rows - 1 + first - key + at..];
                             S::store(score, S::add(S::load(score), S::load(term.as_ptr())));
                         }
                     }
@@ -109,7 +111,8 @@ impl Kernel for HeadAttention<'_> {
 unsafe fn exponentiate<S: Simd>(scores: *mut f32, keys: usize, factors: *mut f32) {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let (mut largest, mut sums) = ([S::splat(f32::MIN); 2], [S::splat(0.0); 2]);
+        let mut largest = [S::splat(f32::MIN); 2];
+        let mut sums = [S::splat(0.0); 2];
         for key in 0..keys {
             for v in 0..2 {
                 largest[v] = S::max(largest[v], S::load(scores.add((2 * key + v) * S::LANES)));
@@ -144,7 +147,8 @@ unsafe fn multiply<S: Simd, const V: usize>(
     while row < rows {
         // SAFETY: guaranteed by the caller.
         row += unsafe {
-            let (a, out) = (a.add(row * strides[0]), out.add(row * 2 * S::LANES));
+            let a = a.add(row * strides[0]);
+            let out = out.add(row * 2 * S::LANES);
             match rows - row {
                 9.. if V == 2 => tile::<S, MAX_TILE>(a, strides, b, depth, out),
                 ..=4 | 7 | 8 => tile::<S, 4>(a, strides, b, depth, out),

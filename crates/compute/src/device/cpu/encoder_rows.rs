@@ -22,7 +22,8 @@ impl Kernel for LayerNorm<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let Self { x, weight, bias, eps } = self;
-        let (len, whole) = (x.len(), x.len() - x.len() % (V * S::LANES));
+        let len = x.len();
+        let whole = x.len() - x.len() % (V * S::LANES);
         // SAFETY: every vector ends within the first `whole` elements.
         unsafe {
             let mut sums = [S::splat(0.0); V];
@@ -77,7 +78,8 @@ impl Kernel for Activate<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let Self { x, factors, activation } = self;
-        let (whole, rest) = (x.len() - x.len() % S::LANES, x.len() % S::LANES);
+        let whole = x.len() - x.len() % S::LANES;
+        let rest = x.len() % S::LANES;
         // SAFETY: every vector ends within the first `whole` elements, or within `last`.
         unsafe {
             for i in (0..whole).step_by(S::LANES) {

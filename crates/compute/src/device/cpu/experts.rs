@@ -70,7 +70,8 @@ impl Mixture {
         if !layer.experts.iter().all(same_layout) {
             return Err(DeviceError::Unsupported("experts of one layer must have the same dtype and shape".into()));
         }
-        let (experts, picks) = (layer.experts.len(), rows * layer.routing.chosen);
+        let experts = layer.experts.len();
+        let picks = rows * layer.routing.chosen;
         for (buffer, rows, cols) in [
             (&mut self.scores, rows, layer.total),
             (&mut self.x, picks, gate_up.cols()),
@@ -110,8 +111,10 @@ impl Mixture {
         self.route(threads, rows, layer, tokens);
         let gemv_runs = self.permute(matmul, rows, layer);
 
-        let (width, total) = (x.cols(), self.sources.len());
-        let (target, sources) = (Shared::new(self.x.as_mut_slice()), &self.sources);
+        let width = x.cols();
+        let total = self.sources.len();
+        let target = Shared::new(self.x.as_mut_slice());
+        let sources = &self.sources;
         threads.run(total, (1 << 14) / width + 1, &|_, range| {
             for slot in range {
                 // SAFETY: only one chunk of the parallel loop writes each permuted row.
@@ -158,9 +161,11 @@ impl Mixture {
     }
 
     fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>, tokens: &[u32]) {
-        let (top_k, experts) = (layer.routing.chosen, layer.total);
+        let top_k = layer.routing.chosen;
+        let experts = layer.total;
         self.picks.resize(rows * top_k, Pick::default());
-        let (picks, scores) = (Shared::new(&mut self.picks), &self.scores);
+        let picks = Shared::new(&mut self.picks);
+        let scores = &self.scores;
         let correction = layer.correction.as_ref().map(Vector::as_slice);
         let scales = layer.scales.as_ref().map(Vector::as_slice);
         threads.run(rows, (1 << 12) / experts + 1, &|_, range| {
@@ -197,7 +202,8 @@ impl Mixture {
             self.counts[kind] += 1;
         }
         self.runs.clear();
-        let (mut first, mut gemv_runs) = (0, 0);
+        let mut first = 0;
+        let mut gemv_runs = 0;
         for wanted in [true, false] {
             let mut tiles = 0;
             for (kind, &rows) in self.counts.iter().enumerate().filter(|(_, rows)| **rows > 0) {
@@ -233,7 +239,8 @@ impl Mixture {
     /// Adds the weighted sum of each row's expert outputs to `out`.
     fn combine(&self, threads: &mut ThreadPool, rows: usize, top_k: usize, out: &mut Buffer) {
         let Self { picks, slots, out: results, .. } = self;
-        let (width, stride) = (results.cols(), out.cols());
+        let width = results.cols();
+        let stride = out.cols();
         let target = Shared::new(out.as_mut_slice());
         threads.run(rows, (1 << 13) / (width * top_k) + 1, &|_, range| {
             for row in range {

@@ -53,7 +53,8 @@ fn reference_row(
         let up = reference::linear(x, &weights[e].0, HIDDEN, slice(gate_up_bias).as_deref());
         let gated: Vec<f32> = (0..FFN)
             .map(|i| {
-                let (gate, up) = (f64::from(up[i]), f64::from(up[FFN + i]));
+                let gate = f64::from(up[i]);
+                let up = f64::from(up[FFN + i]);
                 let gated = match layer.gating {
                     Gating::Clamped => gate.min(7.0) * sigmoid(1.702 * gate.min(7.0)) * (up.clamp(-7.0, 7.0) + 1.0),
                     Gating::Limited(limit) => {

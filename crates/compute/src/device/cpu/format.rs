@@ -74,7 +74,8 @@ pub(super) trait Format {
             group[lane * size..][..size].copy_from_slice(raw);
         }
         // Tail of a format that packs pairs, when the number of input features is odd.
-        let (rest, last) = (row.chunks_exact(size).remainder(), panel.len() - Self::BYTES);
+        let rest = row.chunks_exact(size).remainder();
+        let last = panel.len() - Self::BYTES;
         panel[last + lane * size..][..rest.len()].copy_from_slice(rest);
     }
 

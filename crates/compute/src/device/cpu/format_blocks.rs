@@ -44,7 +44,8 @@ impl<Q: Quantized> Packed<Q> {
     #[inline(always)]
     pub unsafe fn prefetch_part<S: Simd>(&self, part: usize, parts: usize) {
         let lines = const { (Q::BYTES / Q::LAYOUT.blocks()).div_ceil(64) };
-        let (first, end) = (lines * part / parts, lines * (part + 1) / parts);
+        let first = lines * part / parts;
+        let end = lines * (part + 1) / parts;
         // SAFETY: the caller guarantees that the instruction set is available.
         unsafe { prefetch::<S>(self.block.wrapping_add(64 * first), 64 * (end - first)) }
     }
@@ -71,7 +72,8 @@ impl<Q: Quantized> Packed<Q> {
     pub unsafe fn term<S: Simd, const TERM: usize>(&self, run: usize, vector: usize) -> S::F {
         // SAFETY: the caller upholds the type's safety contract.
         unsafe {
-            let (all, at) = (self.block.add(const { TERM * Q::LAYOUT.scale_bytes() }), run * PANEL + vector * S::LANES);
+            let all = self.block.add(const { TERM * Q::LAYOUT.scale_bytes() });
+            let at = run * PANEL + vector * S::LANES;
             match const { Q::LAYOUT.scales } {
                 Scales::F16 => S::load_f16(all.cast::<u16>().add(at)),
                 Scales::Bf16 => S::load_bf16(all.cast::<u16>().add(at)),
@@ -91,7 +93,8 @@ impl<Q: Quantized> Packed<Q> {
     };
 
     const TABLE: [f32; 16] = {
-        let (mut values, mut i) = ([0.0; 16], 0);
+        let mut values = [0.0; 16];
+        let mut i = 0;
         while let (Numbers::Table(table), true) = (Q::LAYOUT.numbers, i < 16) {
             values[i] = table[i] as f32;
             i += 1;

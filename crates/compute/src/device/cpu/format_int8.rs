@@ -30,7 +30,8 @@ impl Layout {
 
     /// The lookup table of weight values, made unsigned by adding [`center`](Self::center).
     const fn unsigned(&self) -> [u8; 16] {
-        let (mut all, mut i) = ([0; 16], 0);
+        let mut all = [0; 16];
+        let mut i = 0;
         while let (Numbers::Table(table), true) = (self.numbers, i < 16) {
             all[i] = self.center().wrapping_add_signed(table[i]);
             i += 1;
@@ -75,7 +76,8 @@ impl<Q: Quantized> Weights for Packed<Q> {
     unsafe fn terms<D: Dot>(&self, run: usize, vector: usize) -> [F<D>; 2] {
         // SAFETY: the caller upholds the trait's safety contract.
         unsafe {
-            let (scale, mut offset) = (self.term::<D::S, 0>(run, vector), D::S::splat(0.0));
+            let scale = self.term::<D::S, 0>(run, vector);
+            let mut offset = D::S::splat(0.0);
             if const { Q::LAYOUT.has_offsets() } {
                 offset = self.term::<D::S, 1>(run, vector);
                 if const { Q::LAYOUT.center() != 0 } {

@@ -260,7 +260,8 @@ pub(super) unsafe fn micro<S: Simd, const R: usize, const W: usize>(
     // SAFETY: guaranteed by the caller.
     unsafe {
         let mut acc = [[S::splat(0.0); W]; R];
-        let (mut x, mut w) = (x, w);
+        let mut x = x;
+        let mut w = w;
         for _ in 0..depth {
             if let Some(ahead) = &mut ahead {
                 ahead.prefetch::<S>(64);

@@ -65,7 +65,8 @@ impl Weights for Unpacked {
 
     #[inline(always)]
     unsafe fn terms<D: Dot>(&self, run: usize, vector: usize) -> [F<D>; 2] {
-        let ([scales, offsets], at) = (&self.terms[run], vector * D::S::LANES);
+        let [scales, offsets] = &self.terms[run];
+        let at = vector * D::S::LANES;
         // SAFETY: the caller upholds the trait's safety contract.
         unsafe { [D::S::load(scales.as_ptr().add(at)), D::S::load(offsets.as_ptr().add(at))] }
     }
@@ -76,7 +77,8 @@ impl Int8Gemv<'_> {
     #[inline(always)]
     pub(super) unsafe fn gemm<Q: Quantized, D: Dot, const V: usize>(&self, panel: usize, row: usize, rows: usize) {
         let weights = self.segment.panel(panel).as_ptr();
-        let (each, all) = (Q::K / BLOCK, self.segment.groups * Q::K / BLOCK);
+        let each = Q::K / BLOCK;
+        let all = self.segment.groups * Q::K / BLOCK;
         // SAFETY: `weights` holds `all` blocks, `x` holds the matching activations, and scratch is large enough.
         unsafe {
             let Scratch { blocks, sums } = &mut *self.scratch.cast::<Scratch>();
@@ -86,7 +88,8 @@ impl Int8Gemv<'_> {
                 for i in 0..blocks.len() {
                     blocks[i].fill::<Q, D, V>(&Packed::new(weights.add((first + i) / each * Q::BYTES), i % each));
                 }
-                let (next, size) = (weights.wrapping_add((first + blocks.len()) / each * Q::BYTES), Q::BYTES / each);
+                let next = weights.wrapping_add((first + blocks.len()) / each * Q::BYTES);
+                let size = Q::BYTES / each;
                 let mut ahead = Prefetcher::new(next, size, rows.div_ceil(ROWS) * V / 2);
                 for tile in (0..rows).step_by(ROWS) {
                     for vector in (0..V).step_by(2) {
@@ -117,7 +120,8 @@ impl Int8Gemv<'_> {
                     }
                 }
             }
-            let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
+            let first = self.segment.first + panel * PANEL;
+            let outs = self.segment.panel_outs(panel);
             for r in 0..rows {
                 let mut acc = [D::S::splat(0.0); V];
                 for v in 0..V {

@@ -85,7 +85,8 @@ impl Gemv<'_> {
         ahead: &mut Prefetcher,
     ) -> usize {
         let rows = R.min(self.rows - row);
-        let (first, outs) = (self.segment.first + panel * PANEL, self.segment.panel_outs(panel));
+        let first = self.segment.first + panel * PANEL;
+        let outs = self.segment.panel_outs(panel);
         let mut group = self.segment.panel(panel).as_ptr();
         // SAFETY: the weight panel holds `groups` weight groups, and `x` and `sums` hold `self.rows` rows.
         unsafe {

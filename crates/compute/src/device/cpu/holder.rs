@@ -51,9 +51,12 @@ impl HolderKernel for CpuHolder {
         body: SlotBody<'_>,
     ) -> Result<()> {
         let LayerAttention { heads: shape, window, kv: layer } = layer;
-        let (window, layer) = (*window, *layer);
+        let window = *window;
+        let layer = *layer;
         let Self { threads, attention, staging: (q_f32, o_f32) } = self;
-        let (width, heads, dtype) = (shape.q_width(), shape.heads, body.dtype);
+        let width = shape.q_width();
+        let heads = shape.heads;
+        let dtype = body.dtype;
         let elements = body.queries.len() / dtype.size();
         let (o_bytes, lse) = body.partials.split_at_mut(elements * dtype.size());
         let lse: &mut [f32] = bytemuck::cast_slice_mut(lse);
@@ -67,7 +70,8 @@ impl HolderKernel for CpuHolder {
             true => (bytemuck::cast_slice(body.queries), bytemuck::cast_slice_mut(&mut *o_bytes)),
             false => (&**q_f32, &mut **o_f32),
         };
-        let (seqs, runs) = (step.seqs, step.runs);
+        let seqs = step.seqs;
+        let runs = step.runs;
         let job = Attend {
             shape,
             window,

@@ -40,13 +40,19 @@ impl ImageKernels for CpuDevice {
         o: &mut Buffer,
         lse: &mut Buffer,
     ) {
-        let (span, d, isa) = (span.start as usize..span.end as usize, shape.head_dim, self.isa);
+        let span = span.start as usize..span.end as usize;
+        let d = shape.head_dim;
+        let isa = self.isa;
         let slots = &self.step.groups[layer.group].slots[span.clone()];
         let stored: Vec<_> = slots.iter().copied().enumerate().filter(|(_, slot)| slot.block != NOT_STORED).collect();
-        let (group, o_cols, lse_cols) = (shape.heads / shape.kv_heads, o.cols(), lse.cols());
-        let (o, lse) = (Shared::new(o.as_mut_slice()), Shared::new(lse.as_mut_slice()));
+        let group = shape.heads / shape.kv_heads;
+        let o_cols = o.cols();
+        let lse_cols = lse.cols();
+        let o = Shared::new(o.as_mut_slice());
+        let lse = Shared::new(lse.as_mut_slice());
         self.threads.run(shape.heads, group.min(2), &|_, heads| {
-            let (mut scores, mut sum) = (Vec::new(), vec![0.0; d]);
+            let mut scores = Vec::new();
+            let mut sum = vec![0.0; d];
             for head in heads {
                 let read = |is_value| -> Vec<f32> {
                     let element = |RowSlot { block, offset, .. }, index| {
@@ -63,14 +69,16 @@ impl ImageKernels for CpuDevice {
                     };
                     stored.iter().flat_map(|&(_, slot)| (0..d).map(move |index| element(slot, index))).collect()
                 };
-                let (keys, values) = (read(false), read(true));
+                let keys = read(false);
+                let values = read(true);
                 for (index, row) in span.clone().enumerate().take(stored.last().map_or(0, |(last, _)| *last)) {
-                    let (query, later) =
-                        (&qkv.row(row)[head * d..][..d], stored.partition_point(|it| it.0 <= index) * d);
+                    let query = &qkv.row(row)[head * d..][..d];
+                    let later = stored.partition_point(|it| it.0 <= index) * d;
                     scores.clear();
                     scores.extend(keys[later..].chunks_exact(d).map(|key| dot(query, key) * shape.scale));
                     let own_lse = weighted_sum(&scores, &values[later..], &mut sum);
-                    let (o_at, lse_at) = (row * o_cols + head * d, row * lse_cols + head);
+                    let o_at = row * o_cols + head * d;
+                    let lse_at = row * lse_cols + head;
                     // SAFETY: only this chunk of the parallel loop accesses this head's columns.
                     let (o, lse) = unsafe { (o.range(o_at..o_at + d), lse.range(lse_at..lse_at + 1)) };
                     merge_head(isa, o, &mut lse[0], &sum, own_lse);
@@ -88,7 +96,8 @@ impl ImageKernels for CpuDevice {
     }
 
     fn gelu(&mut self, x: &mut Buffer, rows: usize, kind: Gelu) {
-        let (isa, activation) = (self.isa, if kind == Gelu::Exact { Activation::Gelu } else { Activation::GeluTanh });
+        let isa = self.isa;
+        let activation = if kind == Gelu::Exact { Activation::Gelu } else { Activation::GeluTanh };
         for_each_row(&mut self.threads, rows, x, &|_, x| activate(isa, activation, x, None));
     }
 
@@ -124,7 +133,8 @@ pub(super) fn for_each_row(
 }
 
 fn dot(a: &[f32], b: &[f32]) -> f32 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<SUMS>(), b.as_chunks::<SUMS>());
+    let (a, a_rest) = a.as_chunks::<SUMS>();
+    let (b, b_rest) = b.as_chunks::<SUMS>();
     let sums = a.iter().zip(b).fold([0.0; SUMS], |sums, (a, b)| std::array::from_fn(|i| sums[i] + a[i] * b[i]));
     sums.iter().sum::<f32>() + a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum::<f32>()
 }

@@ -49,7 +49,8 @@ fn candidate(score: f32, position: usize) -> u64 {
 
 /// Fills one row of a selection with the best of `candidates` whose position is `kept`.
 fn select(candidates: &mut [u64], is_kept: impl Fn(usize) -> bool, row: &mut [f32]) {
-    let (top_k, position) = (row.len() / 2, |candidate: &u64| !(*candidate as u32) as usize);
+    let top_k = row.len() / 2;
+    let position = |candidate: &u64| !(*candidate as u32) as usize;
     let first = candidates.len().saturating_sub(top_k);
     if first > 0 {
         candidates.select_nth_unstable(first);
@@ -66,7 +67,8 @@ fn select(candidates: &mut [u64], is_kept: impl Fn(usize) -> bool, row: &mut [f3
 /// The addresses of a key in `block` of the pool, and of its scale.
 pub(super) fn key_at(pool: &KvPool, layer: &IndexLayer, dim: usize, block: u32, key: usize) -> (*mut u8, *mut f32) {
     assert!(block < pool.blocks(), "an index block is outside the pool");
-    let ((_, page, offset), key_bytes) = (layer.locate(key / layer.tokens), dim * pool.shape().dtype.size());
+    let (_, page, offset) = layer.locate(key / layer.tokens);
+    let key_bytes = dim * pool.shape().dtype.size();
     let tile = pool.memory().as_ptr().wrapping_add(pool.offset(page, block) + offset);
     let scales = tile.wrapping_add(layer.tokens * key_bytes).cast::<f32>();
     (tile.wrapping_add(key % layer.tokens * key_bytes), scales.wrapping_add(key % layer.tokens))
@@ -101,12 +103,17 @@ impl SparseKernels for CpuDevice {
         q: &mut Buffer,
         k: &Buffer,
     ) {
-        let (step, isa, width, dim) = (&self.step, self.isa, q.cols(), shape.dim);
+        let step = &self.step;
+        let isa = self.isa;
+        let width = q.cols();
+        let dim = shape.dim;
         assert!(width == shape.heads * dim && k.cols() == dim && dim <= IndexShape::MAX_DIM);
-        let (q, dtype) = (Shared::new(q.as_mut_slice()), pool.shape().dtype);
+        let q = Shared::new(q.as_mut_slice());
+        let dtype = pool.shape().dtype;
         self.threads.run(step.rows(), rows::grain(width), &|_, range| {
             for r in range {
-                let (slot, mut key) = (step.groups[layer.group].slots[r], [0.0; IndexShape::MAX_DIM]);
+                let slot = step.groups[layer.group].slots[r];
+                let mut key = [0.0; IndexShape::MAX_DIM];
                 key[..dim].copy_from_slice(k.row(r));
                 let position = slot.position as usize;
                 let to = (slot.block != NOT_STORED && layer.holds(position))
@@ -144,11 +151,14 @@ impl SparseKernels for CpuDevice {
         selection: &mut Buffer,
     ) {
         let Self { threads, isa, step, index: scratch, .. } = self;
-        let (input, isa, batch) = (&step.groups[layer.group], *isa, threads.threads());
+        let input = &step.groups[layer.group];
+        let isa = *isa;
+        let batch = threads.threads();
         let keys_of_all_ranks = |row: usize| (input.slots[row].position as usize + 1) / shape.pooling;
         let keys = |row: usize| layer.keys_before(keys_of_all_ranks(row));
         let panel_len = shape.heads.div_ceil(PANEL) * (shape.dim + 1) * PANEL;
-        let (width, selection) = (selection.cols(), Shared::new(selection.as_mut_slice()));
+        let width = selection.cols();
+        let selection = Shared::new(selection.as_mut_slice());
         assert!(width == 2 * shape.top_k && shape.dim.is_multiple_of(16) && shape.dim <= IndexShape::MAX_DIM);
         for first in (0..step.rows()).step_by(batch) {
             let rows = batch.min(step.rows() - first);
@@ -161,11 +171,13 @@ impl SparseKernels for CpuDevice {
             for (r, panels) in scratch.panels.f32s_mut().chunks_exact_mut(panel_len).take(rows).enumerate() {
                 pack_queries(shape, q.row(first + r), weights.map(|weights| weights.row(first + r)), panels);
             }
-            let (panels, chunks) = (scratch.panels.f32s(), most.div_ceil(CHUNK));
+            let panels = scratch.panels.f32s();
+            let chunks = most.div_ceil(CHUNK);
             let candidates = Shared::new(bytemuck::cast_slice_mut::<u8, u64>(scratch.candidates.bytes_mut()));
             threads.run(rows * chunks, 1, &|_, range| {
                 for (r, start) in range.map(|item| (item / chunks, item % chunks * CHUNK)) {
-                    let (row, end) = (first + r, keys(first + r).clamp(start, start + CHUNK));
+                    let row = first + r;
+                    let end = keys(first + r).clamp(start, start + CHUNK);
                     let keys = start.min(most)..end.min(most);
                     // SAFETY: each work item has its own keys of its own row.
                     let out = unsafe { candidates.range(r * most + keys.start..r * most + keys.end) };
@@ -174,7 +186,8 @@ impl SparseKernels for CpuDevice {
                         continue;
                     }
                     let blocks = runs_of(sequence_of(&input.seqs, row), &input.runs);
-                    let (panels, dim) = (&panels[r * panel_len..][..panel_len], shape.dim);
+                    let panels = &panels[r * panel_len..][..panel_len];
+                    let dim = shape.dim;
                     // SAFETY: `dim` was checked above, and the panels were packed for it.
                     unsafe { dispatch(isa, Score { pool, layer, blocks, dim, panels, keys, out }) };
                 }
@@ -195,7 +208,8 @@ impl SparseKernels for CpuDevice {
     }
 
     fn merge_selections(&mut self, layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer) {
-        let (width, scratch) = (selection.cols(), &mut self.index.candidates);
+        let width = selection.cols();
+        let scratch = &mut self.index.candidates;
         scratch.grow(all.cols() * 4).unwrap_or_else(|error| panic!("cannot allocate the indexer's scratch: {error}"));
         let candidates = bytemuck::cast_slice_mut::<u8, u64>(scratch.bytes_mut());
         for (row, to) in selection.as_mut_slice().chunks_exact_mut(width).take(rows).enumerate() {
@@ -239,15 +253,16 @@ impl SparseKernels for CpuDevice {
         lse: &mut Buffer,
     ) {
         let Self { threads, step, attention, index: IndexScratch { tokens, .. }, .. } = self;
-        let (input, by_token) =
-            (&step.groups[layer.group], pool.by_token().expect("the pool's tokens can be numbered"));
+        let input = &step.groups[layer.group];
+        let by_token = pool.by_token().expect("the pool's tokens can be numbered");
         for first in (0..step.rows()).step_by(ATTENDED_ROWS) {
             tokens.clear();
             for row in first..step.rows().min(first + ATTENDED_ROWS) {
                 let runs = runs_of(sequence_of(&input.seqs, row), &input.runs);
                 tokens.add_row(row as u32, runs, pool.shape().block_tokens, selected_positions(selection.row(row)));
             }
-            let (o_stride, lse_stride) = (o.cols(), lse.cols());
+            let o_stride = o.cols();
+            let lse_stride = lse.cols();
             let job = Attend {
                 shape,
                 window: None,
@@ -331,8 +346,10 @@ impl Kernel for Score<'_> {
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
         let Self { pool, layer, blocks, dim, panels, keys, out } = self;
-        let (dtype, key_bytes) = (pool.shape().dtype, dim * pool.shape().dtype.size());
-        let (mut wide, mut products) = ([0f32; GROUP * IndexShape::MAX_DIM], [0f32; GROUP * PANEL]);
+        let dtype = pool.shape().dtype;
+        let key_bytes = dim * pool.shape().dtype.size();
+        let mut wide = [0f32; GROUP * IndexShape::MAX_DIM];
+        let mut products = [0f32; GROUP * PANEL];
         let mut first = keys.start;
         // SAFETY: `key_at` checks the block, and the keys of a group lie in one tile. `wide` holds a group, because `dim`
         // is a multiple of the vector width and at most `MAX_DIM`. The panels have `dim + 1` rows.
@@ -347,7 +364,9 @@ impl Kernel for Score<'_> {
                 }
                 let mut sums = [S::splat(0.0); GROUP];
                 for panel in panels.chunks_exact((dim + 1) * PANEL) {
-                    let (x, w, c) = (wide.as_ptr(), panel.as_ptr(), products.as_mut_ptr());
+                    let x = wide.as_ptr();
+                    let w = panel.as_ptr();
+                    let c = products.as_mut_ptr();
                     if V == 2 {
                         micro::<S, GROUP, V>(x, dim, 1, w, dim, count, c, PANEL, false, None);
                     } else {

@@ -127,7 +127,8 @@ pub(super) unsafe fn upcast<S: Simd>(
 /// ones followed by the odd ones.
 #[inline(always)]
 pub(super) fn paired<S: Simd>(i: usize) -> usize {
-    let (chunk, i) = (i / (2 * S::LANES), i % (2 * S::LANES));
+    let chunk = i / (2 * S::LANES);
+    let i = i % (2 * S::LANES);
     chunk * 2 * S::LANES + i % 2 * S::LANES + i / 2
 }
 

@@ -46,7 +46,8 @@ impl LatentScratch {
         rows: usize,
         layer: &LatentOf<CpuDevice>,
     ) -> Result<()> {
-        let (shape @ LatentShape { heads, rank, .. }, tokens) = (layer.shape, PIECES * PIECE_TOKENS);
+        let shape @ LatentShape { heads, rank, .. } = layer.shape;
+        let tokens = PIECES * PIECE_TOKENS;
         for weights in [&layer.absorb, &layer.project] {
             matmul.reserve(heads * rows, heads, &weights[0])?;
         }
@@ -55,7 +56,9 @@ impl LatentScratch {
             return Ok(());
         }
         let by_head = || Buffer::new(heads * rows, shape.absorbed().head_dim.max(shape.qk_dim()).max(shape.value_dim));
-        let (kv_heads, head_dim, block_tokens) = (heads as u32, shape.qk_dim() as u32, PIECE_TOKENS as u32);
+        let kv_heads = heads as u32;
+        let head_dim = shape.qk_dim() as u32;
+        let block_tokens = PIECE_TOKENS as u32;
         let pool =
             KvPool::new(KvShape { layers: 1, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }, PIECES as u32);
         *known = Some(Self {
@@ -83,10 +86,14 @@ pub(super) fn append(
     q: &mut Buffer,
     kv: &mut Buffer,
 ) {
-    let (shape, slots) = (&latent.shape, &step.groups[layer.group].slots);
-    let (view, q_width, kv_width) = (KvView::new(pool, layer.index, &shape.absorbed()), q.cols(), kv.cols());
+    let shape = &latent.shape;
+    let slots = &step.groups[layer.group].slots;
+    let view = KvView::new(pool, layer.index, &shape.absorbed());
+    let q_width = q.cols();
+    let kv_width = kv.cols();
     assert!(q_width == shape.heads * shape.qk_dim() && kv_width + shape.padding == view.head_dim);
-    let (q, kv) = (Shared::new(q.as_mut_slice()), Shared::new(kv.as_mut_slice()));
+    let q = Shared::new(q.as_mut_slice());
+    let kv = Shared::new(kv.as_mut_slice());
     threads.run(step.rows(), rows::grain(q_width), &|_, range| {
         for r in range {
             let run = KvRun { block: slots[r].block, position: 0, tokens: slots[r].offset + 1 };
@@ -158,7 +165,8 @@ impl Kernel for Upcast<'_> {
 
     #[inline(always)]
     unsafe fn run<S: Simd, const V: usize>(self) {
-        let (cols, mut row) = (self.out.cols(), 0);
+        let cols = self.out.cols();
+        let mut row = 0;
         for piece in self.pieces {
             for token in 0..piece.tokens as usize {
                 let from = piece.stored.wrapping_add(token * self.view.row_bytes());
@@ -184,7 +192,8 @@ pub(super) struct LatentPass<'a> {
 
 impl LatentPass<'_> {
     pub fn absorb(&mut self, q: &Buffer, rows: Range<usize>, absorbed: &mut Buffer) {
-        let (shape, cols) = (self.weights.shape, absorbed.cols());
+        let shape = self.weights.shape;
+        let cols = absorbed.cols();
         self.multiply_heads(&self.weights.absorb, q, rows.clone(), absorbed);
         for row in rows {
             let to = absorbed.as_mut_slice()[row * cols..][..cols].chunks_exact_mut(cols / shape.heads);
@@ -200,11 +209,15 @@ impl LatentPass<'_> {
 
     /// Multiplies the start of each head of `x` by that head's matrix, into the start of the same head of `out`.
     fn multiply_heads(&mut self, weights: &[Matrix], x: &Buffer, rows: Range<usize>, out: &mut Buffer) {
-        let (heads, ins, outs, out_cols) = (weights.len(), weights[0].cols(), weights[0].outs(), out.cols());
+        let heads = weights.len();
+        let ins = weights[0].cols();
+        let outs = weights[0].outs();
+        let out_cols = out.cols();
         let cut = self.matmul.decoding.clamp(rows.start, rows.end);
         let [input, product] = &mut self.scratch.by_head;
         for (rows, is_decode) in [(rows.start..cut, true), (cut..rows.end, false)] {
-            let (count, cols) = (rows.len(), input.cols());
+            let count = rows.len();
+            let cols = input.cols();
             if count == 0 {
                 continue;
             }
@@ -212,7 +225,8 @@ impl LatentPass<'_> {
                 to[..ins]
                     .copy_from_slice(&x.row(rows.start + index % count)[index / count * (x.cols() / heads)..][..ins]);
             }
-            let (tiles, uses_gemv) = (self.matmul.tiles(count), self.matmul.uses_gemv(count, is_decode, &weights[0]));
+            let tiles = self.matmul.tiles(count);
+            let uses_gemv = self.matmul.uses_gemv(count, is_decode, &weights[0]);
             let group = |head: usize| Group {
                 first: head * count,
                 rows: count,
@@ -239,13 +253,15 @@ impl LatentPass<'_> {
         buffers: LatentBuffers<'_, Buffer>,
     ) {
         let LatentBuffers { absorbed, o, lse, values } = buffers;
-        let (shape, input) = (self.weights.shape, &self.step.groups[layer.group]);
+        let shape = self.weights.shape;
+        let input = &self.step.groups[layer.group];
         let decoding = self.step.decoding;
         let expands = |seq: &AttnSeq| {
             may_expand && seq.row as usize >= decoding && shape.prefers_expanded(seq.position, seq.rows)
         };
         for seqs in input.seqs.chunk_by(|a, b| !expands(a) && !expands(b)) {
-            let (first, last) = (&seqs[0], &seqs[seqs.len() - 1]);
+            let first = &seqs[0];
+            let last = &seqs[seqs.len() - 1];
             let rows = first.row as usize..(last.row + last.rows) as usize;
             if expands(first) {
                 let view = KvView::new(pool, layer.index, &shape.absorbed());
@@ -259,7 +275,8 @@ impl LatentPass<'_> {
                 continue;
             }
             self.absorb(q, rows.clone(), absorbed);
-            let (o_stride, lse_stride) = (o.cols(), lse.cols());
+            let o_stride = o.cols();
+            let lse_stride = lse.cols();
             let job = Attend {
                 shape: &shape.absorbed(),
                 window: None,
@@ -282,7 +299,9 @@ impl LatentPass<'_> {
 
     /// Leaves the output of `seq` in its rows of `o`, with heads of the expanded shape.
     fn attend_expanded(&mut self, seq: &AttnSeq, runs: &[KvRun], view: &KvView, q: &Buffer, buffers: [&mut Buffer; 3]) {
-        let ([partial, o, lse], shape, rows) = (buffers, self.weights.shape.expanded(), seq.row..seq.row + seq.rows);
+        let [partial, o, lse] = buffers;
+        let shape = self.weights.shape.expanded();
+        let rows = seq.row..seq.row + seq.rows;
         assert!(runs.iter().all(|run| view.contains(run)), "KV run is outside the pool");
         lse.as_mut_slice()[rows.start as usize * shape.heads..rows.end as usize * shape.heads].fill(f32::NEG_INFINITY);
         let mut remaining = runs.iter().flat_map(|run| {
@@ -316,7 +335,8 @@ impl LatentPass<'_> {
                 lse_stride: shape.heads,
             };
             self.attention.run(self.threads, job);
-            let (partial, partial_lse) = (partial.as_slice(), self.scratch.lse.as_slice());
+            let partial = partial.as_slice();
+            let partial_lse = self.scratch.lse.as_slice();
             rows::merge(self.threads, self.isa, &shape, std::slice::from_ref(&rows), partial, partial_lse, o, lse);
         }
     }
@@ -327,8 +347,8 @@ impl LatentPass<'_> {
         let LatentShape { heads, rank, nope_dim, rope_dim, value_dim, .. } = self.weights.shape;
         // SAFETY: the pieces are parts of runs that were checked against the pool.
         unsafe { dispatch(self.isa, Upcast { view, pieces, out: latents }) };
-        let (weight, tokens) =
-            (&self.weights.expand, |pieces: &[Piece]| pieces.iter().map(|p| p.tokens as usize).sum());
+        let weight = &self.weights.expand;
+        let tokens = |pieces: &[Piece]| pieces.iter().map(|p| p.tokens as usize).sum();
         let rows = tokens(pieces);
         let group = |_| Group { first: 0, rows, tiles: 0, weight, bias: None };
         let job = Grouped { x: latents, groups: 1, group: &group, add: false, out: expanded };
@@ -337,7 +357,10 @@ impl LatentPass<'_> {
 
         let first_rows: [usize; PIECES] = std::array::from_fn(|piece| tokens(&pieces[..piece.min(pieces.len())]));
         let counts: [usize; PIECES] = std::array::from_fn(|piece| pieces.get(piece).map_or(0, |p| p.tokens as usize));
-        let (latents, expanded, pool, dim) = (&*latents, &*expanded, &*pool, nope_dim + rope_dim);
+        let latents = &*latents;
+        let expanded = &*expanded;
+        let pool = &*pool;
+        let dim = nope_dim + rope_dim;
         self.threads.run(pieces.len(), 1, &|_, range| {
             for piece in range {
                 let block = pool.memory().as_ptr().wrapping_add(pool.offset(0, piece as u32)).cast::<f32>();
@@ -390,7 +413,8 @@ impl LatentKernels for CpuDevice {
     }
 
     fn scale_heads(&mut self, slope: &Vector, bias: &Vector, q: &mut Buffer) {
-        let (slots, dim) = (self.step.slots(), q.cols() / slope.as_slice().len());
+        let slots = self.step.slots();
+        let dim = q.cols() / slope.as_slice().len();
         rows::for_each_row(&mut self.threads, slots.len(), q, |row, q| {
             let log = (slots[row].position as f32 + 1.0).ln();
             for ((head, slope), bias) in q.chunks_exact_mut(dim).zip(slope.as_slice()).zip(bias.as_slice()) {

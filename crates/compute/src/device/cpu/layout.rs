@@ -102,7 +102,8 @@ layouts! {
 
 /// Lookup table for `bits`-bit weights: `values` times `factor`. [`affine::read`] divides the scale by `factor`.
 const fn table(values: &[f32; 16], factor: f32, bits: usize) -> Numbers {
-    let (mut numbers, mut index) = ([0; 16], 0);
+    let mut numbers = [0; 16];
+    let mut index = 0;
     while index < 16 {
         if values[index] != 0.0 {
             let code = if bits == 3 { to_3_bits(index as u8) as usize } else { index };
@@ -160,14 +161,19 @@ impl Layout {
     /// The bit fields that store each quad (four quantized weights). A byte holds as many whole weights as fit, which
     /// take one or two instructions to extract; the last quads are assembled from the leftover bits.
     pub const fn pieces(&self) -> [[Piece; 3]; QUADS] {
-        let (bits, whole) = (self.bits, 8 / self.bits);
+        let bits = self.bits;
+        let whole = 8 / self.bits;
         let spare = 8 - whole * bits;
         let mut all = [[Piece { line: 0, from: 0, to: 0, mask: 0 }; 3]; QUADS];
-        let (mut quad, mut taken) = (0, 0);
+        let mut quad = 0;
+        let mut taken = 0;
         while quad < QUADS {
-            let (mut piece, mut to) = (0, 0);
+            let mut piece = 0;
+            let mut to = 0;
             while to < bits {
-                let (mut line, mut from, mut len) = (quad / whole, quad % whole * bits, bits - to);
+                let mut line = quad / whole;
+                let mut from = quad % whole * bits;
+                let mut len = bits - to;
                 if line >= bits {
                     (line, from) = (taken / spare, 8 - spare + taken % spare);
                     len = if len < 8 - from { len } else { 8 - from };
@@ -184,14 +190,17 @@ impl Layout {
     /// Packs one output feature's `dtype` blocks, in their file encoding, into column `lane` of a zeroed weight panel.
     #[inline(always)]
     pub fn pack(&self, pieces: &[[Piece; 3]; QUADS], dtype: DType, row: &[u8], lane: usize, mut panel: &mut [u8]) {
-        let (mut codes, mut terms) = ([0; 256], [Terms::default(); 256 / RUN]);
-        let (codes, terms) = (&mut codes[..dtype.block_len()], &mut terms[..dtype.block_len() / RUN]);
+        let mut codes = [0; 256];
+        let mut terms = [Terms::default(); 256 / RUN];
+        let codes = &mut codes[..dtype.block_len()];
+        let terms = &mut terms[..dtype.block_len() / RUN];
         for raw in row.chunks_exact(dtype.block_bytes()) {
             affine::read(dtype, raw, codes, terms);
             if self.bits == 3 && matches!(self.numbers, Numbers::Table(_)) {
                 codes.iter_mut().for_each(|code| *code = to_3_bits(*code));
             }
-            let (head, mut common) = (panel.split_off_mut(..self.head()).expect("panel fits the row"), [1.0; 2]);
+            let head = panel.split_off_mut(..self.head()).expect("panel fits the row");
+            let mut common = [1.0; 2];
             for (term, head) in head.as_chunks_mut::<{ 2 * PANEL }>().0.iter_mut().enumerate() {
                 common[term] = super_block_scale(dtype, raw, term);
                 head[2 * lane..][..2].copy_from_slice(&f16::from_f32(common[term]).to_le_bytes());
@@ -244,7 +253,8 @@ impl Layout {
                         Scales::Bytes(by) => half_at(group, 2 * (term * PANEL + lane)) * by * f32::from(bytes[0] as i8),
                     }
                 };
-                let (scale, offset) = (term(0), if self.has_offsets() { term(1) } else { 0.0 });
+                let scale = term(0);
+                let offset = if self.has_offsets() { term(1) } else { 0.0 };
                 for (i, out) in out.iter_mut().enumerate() {
                     let byte = |line: usize| block[self.lines() + line * LINE + 4 * lane + i];
                     let code = pieces[quad].iter().fold(0, |code, p| code | byte(p.line) >> p.from << p.to & p.mask);

@@ -187,7 +187,10 @@ impl Matmul {
 
     /// Runs a grouped matmul. `gemv` must match [`uses_gemv`](Self::uses_gemv) for all groups.
     pub fn grouped(&mut self, threads: &mut ThreadPool, job: Grouped<'_>, gemv: bool) {
-        let (x, out, rows, Group { weight, bias, .. }) = (job.x, &*job.out, job.rows(), (job.group)(0));
+        let x = job.x;
+        let out = &*job.out;
+        let rows = job.rows();
+        let Group { weight, bias, .. } = (job.group)(0);
         assert!(
             x.cols() >= weight.cols() && out.cols() >= weight.outs() && rows.end <= x.rows() && rows.end <= out.rows(),
             "matmul shape mismatch for rows {rows:?}: input {}x{}, weight {}x{}, output {}x{}",
@@ -209,7 +212,11 @@ impl Matmul {
     }
 
     fn gemv(&mut self, threads: &mut ThreadPool, mut job: Grouped<'_>) {
-        let (all, x, groups, group, add) = (job.rows(), job.x, job.groups, job.group, job.add);
+        let all = job.rows();
+        let x = job.x;
+        let groups = job.groups;
+        let group = job.group;
+        let add = job.add;
         let weight = group(0).weight;
         let cols = weight.cols();
         let dots = self.dots.filter(|_| weight.segments().iter().any(Segment::is_quantized));
@@ -218,7 +225,8 @@ impl Matmul {
             self.quantize(threads, dots, x, all.clone(), blocks);
         }
         let quantized = SendPtr(self.quantized.bytes().as_ptr().cast::<Block>());
-        let (mut base, mut stride) = (x.row(all.start).as_ptr(), x.cols());
+        let mut base = x.row(all.start).as_ptr();
+        let mut stride = x.cols();
         if weight.segments().iter().any(|s| cols % s.group_len() != 0) {
             // The packed weights are padded past the last column, so use a zero-padded copy of the input.
             stride = cols.next_multiple_of(DEPTH);
@@ -289,7 +297,8 @@ impl Matmul {
                 });
             });
         };
-        let (all_panels, min_grain) = (groups * panels, min_grain(weight));
+        let all_panels = groups * panels;
+        let min_grain = min_grain(weight);
         if all.len() <= STREAMING_ROWS {
             threads.run_guided(all_panels, min_grain, &multiply);
         } else {
@@ -312,18 +321,23 @@ impl Matmul {
     }
 
     fn gemm(&mut self, threads: &mut ThreadPool, mut job: Grouped<'_>) {
-        let (x, groups, group, add) = (job.x, job.groups, job.group, job.add);
+        let x = job.x;
+        let groups = job.groups;
+        let group = job.group;
+        let add = job.add;
         let weight = group(0).weight;
         let cols = weight.cols();
         let isa = self.isa;
-        let (tiles, depths) = (total_tiles(&job, TILE), cols.div_ceil(DEPTH));
+        let tiles = total_tiles(&job, TILE);
+        let depths = cols.div_ceil(DEPTH);
         // Each row group's activations are packed as `[depths][tiles][DEPTH][TILE]`.
         let packed = Shared::new(&mut self.packed.f32s_mut()[..tiles * depths * TILE * DEPTH]);
         threads.run(tiles * depths, 4, &|_, range| {
             for i in range {
                 let Group { first, rows, tiles: before, .. } = group(group_of(groups, group, i / depths));
                 let own = rows.div_ceil(TILE);
-                let (depth, tile) = ((i - before * depths) / own, (i - before * depths) % own);
+                let depth = (i - before * depths) / own;
+                let tile = (i - before * depths) % own;
                 let kernel = PackTile {
                     x: x.as_slice()[(first + tile * TILE) * x.cols() + depth * DEPTH..].as_ptr(),
                     x_stride: x.cols(),
@@ -367,7 +381,10 @@ impl Matmul {
 
     /// Like `gemm`, but in bf16 on AMX.
     fn gemm_amx(&mut self, threads: &mut ThreadPool, mut job: Grouped<'_>) {
-        let (x, groups, group, add) = (job.x, job.groups, job.group, job.add);
+        let x = job.x;
+        let groups = job.groups;
+        let group = job.group;
+        let add = job.add;
         let weight = group(0).weight;
         let cols = weight.cols();
         let isa = self.isa;
@@ -429,7 +446,8 @@ fn total_tiles(job: &Grouped<'_>, tile: usize) -> usize {
 
 /// Finds the row group that contains row tile `tile` by binary search.
 fn group_of(groups: usize, group: &GroupAt<'_>, tile: usize) -> usize {
-    let (mut low, mut high) = (0, groups);
+    let mut low = 0;
+    let mut high = groups;
     while high - low > 1 {
         let middle = (low + high) / 2;
         if group(middle).tiles <= tile {

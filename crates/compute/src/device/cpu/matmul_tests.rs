@@ -342,7 +342,9 @@ fn inconsistent_weight_shapes_are_rejected() {
 #[test]
 fn fp8_weights_are_code_times_scale_rounded_to_bf16() {
     let mut device = CpuDevice::new(options(Isa::Portable, 2, Math::Exact)).unwrap();
-    let (rows, cols, outs) = (3, 144, 150);
+    let rows = 3;
+    let cols = 144;
+    let outs = 150;
     let codes: Vec<u8> =
         (0..outs * cols).map(|i| (i * 37 + i / 7) as u8).map(|c| if c & 0x7f == 0x7f { 0 } else { c }).collect();
     let x = noise(4, rows * cols);

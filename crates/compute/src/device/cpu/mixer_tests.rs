@@ -61,13 +61,15 @@ fn begin(
     rows: u32,
     local_groups: impl Fn(AttnSeq) -> Vec<GroupInput>,
 ) {
-    let (size, end) = (pool.shape().block_tokens, position + rows);
+    let size = pool.shape().block_tokens;
+    let end = position + rows;
     let slots: Vec<_> =
         (position..end).map(|position| RowSlot { position, block: position / size, offset: position % size }).collect();
     let run = |block| KvRun { block, position: block * size, tokens: size.min(end - block * size) };
     let runs: Vec<_> = (0..end.div_ceil(size)).map(run).collect();
     let seq = AttnSeq { row: 0, rows, position, run: 0, runs: runs.len() as u32 };
-    let (tokens, local_groups) = (&vec![0; rows as usize], &local_groups(seq));
+    let tokens = &vec![0; rows as usize];
+    let local_groups = &local_groups(seq);
     let step = StepInput {
         tokens,
         slots: &slots,
@@ -90,7 +92,8 @@ fn both_forms_of_latent_attention_match_expanded_keys_and_values() {
     const TOKENS: usize = 341;
     let shape =
         LatentShape { heads: 2, rank: 512, nope_dim: 128, rope_dim: 64, padding: 0, value_dim: 128, scale: 0.2 };
-    let (mut device, expand) = (device(), noise(1, 2 * 256 * 512, 0.08));
+    let mut device = device();
+    let expand = noise(1, 2 * 256 * 512, 0.08);
     let rows = |first: usize| expand.chunks(256 * 512).flat_map(move |head| &head[first * 512..][..128 * 512]).copied();
     let keys: Vec<f32> = rows(0).collect();
     let absorb: Vec<f32> =
@@ -104,17 +107,20 @@ fn both_forms_of_latent_attention_match_expanded_keys_and_values() {
         project: device.load_heads(2, tensor(&rows(128).collect::<Vec<_>>(), 512)).unwrap(),
     };
     device.reserve_latent(300, &latent).unwrap();
-    let (q, kv) = (noise(2, TOKENS * 384, 1.0), noise(3, TOKENS * 576, 1.0));
+    let q = noise(2, TOKENS * 384, 1.0);
+    let kv = noise(3, TOKENS * 576, 1.0);
 
     // For each token: each head's key and value, and the shared key.
-    let (expand, wide_kv) = (wide(&expand), wide(&kv));
+    let expand = wide(&expand);
+    let wide_kv = wide(&kv);
     let expanded = wide_kv.chunks(576).map(|row| {
         let rms = (dot(&row[..512], &row[..512]) / 512.0).sqrt();
         (expand.chunks(512).map(|weights| dot(weights, row) / rms).collect::<Vec<_>>(), &row[512..])
     });
     let expanded: Vec<_> = expanded.collect();
     let attend = |(index, q): (usize, &[f64])| {
-        let (seen, head) = (&expanded[..=index / 2], index % 2 * 256);
+        let seen = &expanded[..=index / 2];
+        let head = index % 2 * 256;
         let weights: Vec<_> = seen
             .iter()
             .map(|(own, shared)| (0.2 * (dot(&q[..128], &own[head..]) + dot(&q[128..], shared))).exp())
@@ -153,10 +159,12 @@ fn both_forms_of_latent_attention_match_expanded_keys_and_values() {
 fn delta_reference(net: &DeltaNet<Vector>, qkvz: &[f64], gates: &[f64]) -> Vec<f64> {
     let shape @ DeltaShape { key_dim, value_dim, value_heads, taps, .. } = net.shape;
     let [conv, rate, time_bias, norm] = [&net.conv, &net.rate, &net.time_bias, &net.norm].map(|v| wide(v.as_slice()));
-    let (channels, silu) = (shape.channels(), |x: f64| x / (1.0 + (-x).exp()));
+    let channels = shape.channels();
+    let silu = |x: f64| x / (1.0 + (-x).exp());
     let rows: Vec<_> = qkvz.chunks(channels + shape.value_width()).collect();
     // By head and column.
-    let (mut state, mut out) = (vec![vec![0.0; key_dim]; shape.value_width()], Vec::new());
+    let mut state = vec![vec![0.0; key_dim]; shape.value_width()];
+    let mut out = Vec::new();
     for (t, gates) in gates.chunks(2 * value_heads).enumerate() {
         let tap = |c: usize, back: usize| conv[(taps - 1 - back) * channels + c] * rows[t - back][c];
         let x: Vec<_> = (0..channels).map(|c| silu((0..taps.min(t + 1)).map(|back| tap(c, back)).sum())).collect();
@@ -203,14 +211,17 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
             skip: None,
             eps: 1e-6,
         };
-        let (width, out_width) = (shape.channels() + shape.value_width(), shape.value_width());
-        let (qkvz, gates) = (noise(4, 30 * width, 1.0), noise(5, 30 * 8, 3.0));
+        let width = shape.channels() + shape.value_width();
+        let out_width = shape.value_width();
+        let qkvz = noise(4, 30 * width, 1.0);
+        let gates = noise(5, 30 * 8, 3.0);
         let want = delta_reference(&net, &wide(&qkvz), &wide(&gates));
 
         // The rows of the state do not fill a layer of a block.
         let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 79, block_tokens: 16, dtype: KvDtype::Bf16 };
         let layer = StateLayer { first_row: shape.state_rows(), blocks: shape.state_blocks(&kv, 2) };
-        let (mut device, pool) = (device(), KvPool::new(kv, 2 * layer.blocks as u32).unwrap());
+        let mut device = device();
+        let pool = KvPool::new(kv, 2 * layer.blocks as u32).unwrap();
         pool.write(0, &vec![0xff; 2 * layer.blocks * kv.block_bytes()]).unwrap();
         // Two states, with interleaved blocks in descending order.
         let blocks = |state: u32| (0..layer.blocks as u32).rev().map(move |index| 2 * index + state);

@@ -22,7 +22,8 @@ fn read_row(table: &NgramTable, row: usize, out: &mut [f32]) {
     if !table.rows.contains(&row) {
         return out.fill(0.0);
     }
-    let (size, len) = (table.dtype.block_bytes(), table.dim * table.dtype.block_bytes());
+    let size = table.dtype.block_bytes();
+    let len = table.dim * table.dtype.block_bytes();
     // SAFETY: the table is consistent, so the row is inside its memory, which nothing writes once it is loaded.
     let bytes = unsafe { std::slice::from_raw_parts(table.memory.as_ptr().add((row - table.rows.start) * len), len) };
     for (out, element) in out.iter_mut().zip(bytes.chunks_exact(size)) {
@@ -48,7 +49,9 @@ impl NgramKernels for CpuDevice {
 
     fn embed_ngrams(&mut self, table: &LoadedTable, state: &NgramState, pool: &KvPool, out: &mut Buffer) {
         let table: &NgramTable = table.downcast_ref().expect("the CPU has loaded the table");
-        let (input, tokens, hash) = (&self.step.groups[StateLayer::GROUP], &self.step.tokens, &table.hash);
+        let input = &self.step.groups[StateLayer::GROUP];
+        let tokens = &self.step.tokens;
+        let hash = &table.hash;
         let kept = hash.tokens() - 1;
         State::check(input, state.layer, pool, (state.rows(), state.row_len));
         assert!(kept <= state.row_len && out.cols() == hash.head_rows.len() * table.dim, "n-grams: shape mismatch");
@@ -71,8 +74,10 @@ impl NgramKernels for CpuDevice {
     }
 
     fn gate_ngrams(&mut self, rows: usize, norms: [Norm<'_, Vector>; 3], buffers: NgramBuffers<'_, Buffer>) {
-        let (NgramBuffers { keys, value, streams, gated }, [of_keys, of_streams, of_gated]) = (buffers, norms);
-        let (cols, width) = (value.cols(), streams.cols());
+        let NgramBuffers { keys, value, streams, gated } = buffers;
+        let [of_keys, of_streams, of_gated] = norms;
+        let cols = value.cols();
+        let width = streams.cols();
         let are_alike =
             [keys.cols(), gated.cols()] == [width; 2] && norms.map(|it| it.weight.as_slice().len()) == [width; 3];
         assert!(width.is_multiple_of(cols) && are_alike, "n-gram gate: shape mismatch");
@@ -104,14 +109,17 @@ impl NgramKernels for CpuDevice {
         gated: &Buffer,
         streams: &mut Buffer,
     ) {
-        let (input, weights, channels) = (&self.step.groups[StateLayer::GROUP], weights.as_slice(), state.channels);
+        let input = &self.step.groups[StateLayer::GROUP];
+        let weights = weights.as_slice();
+        let channels = state.channels;
         State::check(input, state.layer, pool, (state.rows(), state.row_len));
         let widths = [gated.cols(), streams.cols(), weights.len() / state.taps];
         assert!(
             widths == [channels; 3] && state.history() <= NgramState::MAX_HISTORY,
             "n-gram convolution: wrong shape"
         );
-        let (pieces, streams) = (state.input_rows(), Shared::new(streams.as_mut_slice()));
+        let pieces = state.input_rows();
+        let streams = Shared::new(streams.as_mut_slice());
         self.threads.run(input.seqs.len() * pieces, (64 / input.slots.len().max(1)).max(1), &|_, range| {
             for (seq, piece) in range.map(|item| (&input.seqs[item / pieces], item % pieces)) {
                 let place = State::new(pool, input, seq, state.row_len, state.layer);
@@ -133,9 +141,13 @@ unsafe fn convolve(
     x: &Buffer,
     streams: &Shared<'_, f32>,
 ) {
-    let (first_row, rows, kept) = (place.seq.row as usize, place.seq.rows as usize, state.history());
-    let (channels, first) = (state.channels, piece * state.row_len);
-    let (len, mut history) = (state.row_len.min(channels - first), [std::ptr::null_mut(); NgramState::MAX_HISTORY]);
+    let first_row = place.seq.row as usize;
+    let rows = place.seq.rows as usize;
+    let kept = state.history();
+    let channels = state.channels;
+    let first = piece * state.row_len;
+    let len = state.row_len.min(channels - first);
+    let mut history = [std::ptr::null_mut(); NgramState::MAX_HISTORY];
     for (age, history) in history[..kept].iter_mut().enumerate() {
         // SAFETY: guaranteed by the caller.
         *history = unsafe { place.begin_row(1 + age * state.input_rows() + piece) };

@@ -33,10 +33,12 @@ impl Kernel for AppendPooled<'_> {
         let Self { step, shape: shape @ &IndexShape { dim, pooling, interleaved, .. }, how, layer, pool, k } = self;
         assert!(dim.is_multiple_of(16) && k.cols() == dim && shape.fits(layer));
         assert!(shape.has_gates() == matches!(how, Pooling::Gated { .. }));
-        let (dtype, mut buffers) = (pool.shape().dtype, [[0.0; IndexShape::MAX_DIM]; 5]);
+        let dtype = pool.shape().dtype;
+        let mut buffers = [[0.0; IndexShape::MAX_DIM]; 5];
         let [key, sum, factors, top, total] = buffers.each_mut().map(|buffer| &mut buffer[..dim]);
         for (row, slot) in step.groups[layer.group].slots.iter().enumerate() {
-            let (group, member) = (slot.position as usize / pooling, slot.position as usize % pooling);
+            let group = slot.position as usize / pooling;
+            let member = slot.position as usize % pooling;
             if slot.block == NOT_STORED || !layer.holds(group) {
                 continue;
             }
@@ -102,7 +104,8 @@ impl Kernel for AppendPooled<'_> {
                         for i in 0..dim {
                             let gate = factors[i] + bias(earlier, i);
                             let new_top = top[i].max(gate);
-                            let (kept, weight) = ((top[i] - new_top).exp(), (gate - new_top).exp());
+                            let kept = (top[i] - new_top).exp();
+                            let weight = (gate - new_top).exp();
                             (sum[i], total[i]) = (sum[i] * kept + weight * key[i], total[i] * kept + weight);
                             top[i] = new_top;
                         }

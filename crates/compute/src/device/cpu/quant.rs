@@ -79,7 +79,8 @@ fn q4_0(block: &[u8; 18], out: &mut [f32; 32]) {
 }
 
 fn q4_1(block: &[u8; 20], out: &mut [f32; 32]) {
-    let (d, m) = (half_at(block, 0), half_at(block, 2));
+    let d = half_at(block, 0);
+    let m = half_at(block, 2);
     for (i, x) in out.iter_mut().enumerate() {
         *x = d * nibble(&block[4..], i) + m;
     }
@@ -107,7 +108,8 @@ fn q5_0(block: &[u8; 22], out: &mut [f32; 32]) {
 }
 
 fn q5_1(block: &[u8; 24], out: &mut [f32; 32]) {
-    let (d, m) = (half_at(block, 0), half_at(block, 2));
+    let d = half_at(block, 0);
+    let m = half_at(block, 2);
     for (i, x) in out.iter_mut().enumerate() {
         *x = d * q5_code(&block[4..], i) + m;
     }
@@ -165,9 +167,11 @@ fn q2_k_code(block: &[u8], i: usize) -> u8 {
 }
 
 fn q2_k(block: &[u8; 84], out: &mut [f32; 256]) {
-    let (d, dmin) = (half_at(block, 80), half_at(block, 82));
+    let d = half_at(block, 80);
+    let dmin = half_at(block, 82);
     for (i, x) in out.iter_mut().enumerate() {
-        let (scale, min) = (block[i / 16] & 15, block[i / 16] >> 4);
+        let scale = block[i / 16] & 15;
+        let min = block[i / 16] >> 4;
         *x = d * f32::from(scale) * f32::from(q2_k_code(block, i)) - dmin * f32::from(min);
     }
 }
@@ -182,7 +186,9 @@ pub(super) fn q3_k_scale(block: &[u8], j: usize) -> i8 {
 
 /// Quantized weight `i` of a Q3_K block, in −4 ..= 3.
 fn q3_k_code(block: &[u8], i: usize) -> i8 {
-    let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
+    let half = i / 128;
+    let run = i / 32 % 4;
+    let l = i % 32;
     let low = block[32 + half * 32 + l] >> (2 * run) & 3;
     let high = block[l] >> (half * 4 + run) & 1;
     (low | high << 2) as i8 - 4
@@ -201,10 +207,12 @@ fn q5_k_fifth_bits(bytes: &[u8], j: usize) -> u32 {
 }
 
 fn q5_k(block: &[u8; 176], out: &mut [f32; 256]) {
-    let (d, dmin) = (half_at(block, 0), half_at(block, 2));
+    let d = half_at(block, 0);
+    let dmin = half_at(block, 2);
     for (j, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         let (scale, min) = k_scale_min(&block[4..16], j);
-        let (scale, min) = (d * f32::from(scale), dmin * f32::from(min));
+        let scale = d * f32::from(scale);
+        let min = dmin * f32::from(min);
         let fifth = q5_k_fifth_bits(&block[16..48], j);
         for (k, (x, b)) in out.iter_mut().zip(&block[48 + j / 2 * 32..][..32]).enumerate() {
             let q = b >> (4 * (j % 2)) & 15 | ((fifth >> k & 1) as u8) << 4;
@@ -214,10 +222,12 @@ fn q5_k(block: &[u8; 176], out: &mut [f32; 256]) {
 }
 
 fn q4_k(block: &[u8; 144], out: &mut [f32; 256]) {
-    let (d, dmin) = (half_at(block, 0), half_at(block, 2));
+    let d = half_at(block, 0);
+    let dmin = half_at(block, 2);
     for j in 0..8 {
         let (scale, min) = k_scale_min(&block[4..16], j);
-        let (scale, min) = (d * f32::from(scale), dmin * f32::from(min));
+        let scale = d * f32::from(scale);
+        let min = dmin * f32::from(min);
         let bytes = &block[16 + j / 2 * 32..][..32];
         for (x, &b) in out[j * 32..][..32].iter_mut().zip(bytes) {
             let q = if j % 2 == 0 { b & 15 } else { b >> 4 };
@@ -229,7 +239,9 @@ fn q4_k(block: &[u8; 144], out: &mut [f32; 256]) {
 /// 6-bit quantized weight `i` of a Q6_K block.
 fn q6_k_code(block: &[u8], i: usize) -> u8 {
     // In each half of 128 weights, four sets of 32 share 64 low-bit bytes and 32 high-bit bytes.
-    let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
+    let half = i / 128;
+    let run = i / 32 % 4;
+    let l = i % 32;
     let low = block[half * 64 + run % 2 * 32 + l];
     let low = if run < 2 { low & 15 } else { low >> 4 };
     low | (block[128 + half * 32 + l] >> (2 * run) & 3) << 4
@@ -281,7 +293,8 @@ mod tests {
     #[test]
     fn q4_k_sub_blocks() {
         // Sub-block j: scale 5j + 1 and minimum 7j + 2 (six bits), packed as GGUF does.
-        let (scale, min) = (|j: u8| 5 * j + 1, |j: u8| 7 * j + 2);
+        let scale = |j: u8| 5 * j + 1;
+        let min = |j: u8| 7 * j + 2;
         let mut s = [0u8; 12];
         for j in 0..4 {
             s[j as usize] = scale(j) | (scale(j + 4) >> 4) << 6;
@@ -305,7 +318,9 @@ mod tests {
         let codes: Vec<u8> = (0..256).map(|i: u32| (i * 11 % 64) as u8).collect();
         let mut block = [0u8; 210];
         for (i, &code) in codes.iter().enumerate() {
-            let (half, run, l) = (i / 128, i / 32 % 4, i % 32);
+            let half = i / 128;
+            let run = i / 32 % 4;
+            let l = i % 32;
             block[half * 64 + run % 2 * 32 + l] |= (code & 15) << (run / 2 * 4);
             block[128 + half * 32 + l] |= (code >> 4) << (2 * run);
         }

@@ -54,7 +54,8 @@ pub fn rotate(head: &mut [f32], cos: &[f32], sin: &[f32], interleaved: bool) {
     let half = head.len() / 2;
     for i in 0..half {
         let (a, b) = if interleaved { (2 * i, 2 * i + 1) } else { (i, i + half) };
-        let (x, y) = (head[a], head[b]);
+        let x = head[a];
+        let y = head[b];
         head[a] = x * cos[i] - y * sin[i];
         head[b] = x * sin[i] + y * cos[i];
     }
@@ -89,7 +90,8 @@ pub fn merge(a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
         return;
     }
     let max = a_lse.max(b_lse);
-    let (wa, wb) = ((*a_lse - max).exp(), (b_lse - max).exp());
+    let wa = (*a_lse - max).exp();
+    let wb = (b_lse - max).exp();
     let sum = wa + wb;
     for (a, &b) in a.iter_mut().zip(b) {
         *a = (*a * wa + b * wb) / sum;

@@ -112,8 +112,8 @@ impl GroupMatrix {
         arena: &mut Arena,
         threads: &mut ThreadPool,
     ) -> Result<Option<Self>> {
-        let (outs, cols) =
-            (parts.iter().map(|part| part.rows).sum::<usize>(), parts.first().map_or(0, |part| part.cols));
+        let outs = parts.iter().map(|part| part.rows).sum::<usize>();
+        let cols = parts.first().map_or(0, |part| part.cols);
         let is_shaped = outs > 0 && outs.is_multiple_of(K::STRIP) && cols.is_multiple_of(COLS);
         if !is_shaped || parts.iter().any(|part| part.dtype != DType::F32) || !K::is_supported() {
             return Ok(None);
@@ -165,20 +165,24 @@ impl GroupMatrix {
         let is_shaped =
             x.cols() >= self.cols && out.cols() == self.outs && bias.is_none_or(|bias| bias.len() == self.outs);
         assert!(is_shaped && (1..=x.rows().min(out.rows())).contains(&rows), "matmul: shape mismatch");
-        let (count, tiles, strips) = (threads.threads(), rows.div_ceil(K::TILE), self.outs / K::STRIP);
+        let count = threads.threads();
+        let tiles = rows.div_ceil(K::TILE);
+        let strips = self.outs / K::STRIP;
         let groups = rows.div_ceil(GROUP_ROWS).next_multiple_of(count).min((rows / MIN_GROUP_ROWS).max(1));
         let parts = count.div_ceil(groups).min(strips);
         let lines = GROUP_ROWS / K::TILE * size_of::<K::Tile>() / size_of::<CacheLine>();
         scratch.0.resize_with(count, Vec::new);
         scratch.0.iter_mut().for_each(|scratch| scratch.resize(lines, CacheLine([0.0; 16])));
-        let (scratch, target) = (Shared::new(&mut scratch.0), Shared::new(out.as_mut_slice()));
+        let scratch = Shared::new(&mut scratch.0);
+        let target = Shared::new(out.as_mut_slice());
         let weights: &[f32] = bytemuck::cast_slice(self.data.bytes());
         threads.run(groups * parts, 1, &|thread, tasks| {
             // SAFETY: concurrent threads have distinct indices, so their scratch buffers are disjoint.
             let packed: &mut [K::Tile] = bytemuck::cast_slice_mut(unsafe { &mut scratch.range(thread..thread + 1)[0] });
             for (group, part) in tasks.map(|task| (task / parts, task % parts)) {
                 let rows = tiles * group / groups * K::TILE..rows.min(tiles * (group + 1) / groups * K::TILE);
-                let (packed, mut changed) = (&mut packed[..rows.len().div_ceil(K::TILE)], [0.0; MAX_DEPTH]);
+                let packed = &mut packed[..rows.len().div_ceil(K::TILE)];
+                let mut changed = [0.0; MAX_DEPTH];
                 for (first, len) in blocks::<K>(self.cols) {
                     for (index, row) in rows.clone().enumerate() {
                         let mut features = &x.row(row)[first..first + len];
@@ -248,7 +252,9 @@ mod tests {
         let mut threads = ThreadPool::new(3, false).unwrap();
         for (rows, strips, cols) in [(1, 1, 8), (7, 3, 200), (83, 2, 384), (401, 1, 1000)] {
             let outs = strips * K::STRIP;
-            let (weights, bias, mut x) = (matrix(outs, cols, 1), matrix(1, outs, 2), Buffer::new(rows, cols).unwrap());
+            let weights = matrix(outs, cols, 1);
+            let bias = matrix(1, outs, 2);
+            let mut x = Buffer::new(rows, cols).unwrap();
             x.as_mut_slice().copy_from_slice(&matrix(rows, cols, 3));
             let bytes = bytemuck::cast_slice(&weights);
             let tensor = RawTensor { dtype: DType::F32, rows: outs, cols, bytes, stored: None, scales: None };
@@ -261,7 +267,8 @@ mod tests {
             packed.multiply((&mut threads, &mut Scratch::default()), (&x, rows), Some(&double), None, true, &mut out);
             let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum::<f64>();
             for (row, (col, w)) in (0..rows).flat_map(|row| weights.chunks(cols).enumerate().map(move |it| (row, it))) {
-                let (x, bias) = (x.row(row), f64::from(bias[col]));
+                let x = x.row(row);
+                let bias = f64::from(bias[col]);
                 let error = (f64::from(out.row(row)[col]) - 3.0 * dot(x, w) - bias).abs();
                 let size = 3.0 * (dot(x, x) * dot(w, w)).sqrt() + bias.abs();
                 assert!(error <= 8.0 * f64::from(f32::EPSILON) * size, "{cols}: {row}, {col}: {}", error / size);

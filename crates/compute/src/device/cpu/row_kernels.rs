@@ -75,11 +75,14 @@ impl Kernel for Glu {
         unsafe {
             let whole = self.cols - self.cols % S::LANES;
             for i in (0..whole).step_by(S::LANES) {
-                let (gate, up) = (S::load(self.gate.add(i)), S::load(self.up.add(i)));
+                let gate = S::load(self.gate.add(i));
+                let up = S::load(self.up.add(i));
                 S::store(self.out.add(i), gated::<S>(gate, up, self.gating));
             }
             if whole < self.cols {
-                let (mut g, mut u, mut o) = ([0.0; 16], [0.0; 16], [0.0; 16]);
+                let mut g = [0.0; 16];
+                let mut u = [0.0; 16];
+                let mut o = [0.0; 16];
                 for i in whole..self.cols {
                     g[i - whole] = *self.gate.add(i);
                     u[i - whole] = *self.up.add(i);
@@ -122,7 +125,8 @@ pub(super) unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::
             }
             Gating::SquaredRelu => return S::mul(S::max(S::splat(0.0), up), up),
             Gating::Xielu { positive, negative, beta, eps } => {
-                let (above, below) = (S::max(S::splat(0.0), up), S::min(S::splat(0.0), up));
+                let above = S::max(S::splat(0.0), up);
+                let below = S::min(S::splat(0.0), up);
                 let exp = S::exp2(S::mul(S::min(below, S::splat(eps)), S::splat(std::f32::consts::LOG2_E)));
                 // There is no selection among the SIMD operations. This factor is 0 above 0, and 1 otherwise.
                 let is_below = S::max(S::fma(above, S::splat(-f32::MAX), S::splat(1.0)), S::splat(0.0));
@@ -227,8 +231,10 @@ impl Rotation<'_> {
             let mut i = 0;
             if !self.interleaved {
                 while i + S::LANES <= half {
-                    let (x, y) = (S::load(head.add(i)), S::load(head.add(i + half)));
-                    let (cos, sin) = (S::load(self.cos.as_ptr().add(i)), S::load(self.sin.as_ptr().add(i)));
+                    let x = S::load(head.add(i));
+                    let y = S::load(head.add(i + half));
+                    let cos = S::load(self.cos.as_ptr().add(i));
+                    let sin = S::load(self.sin.as_ptr().add(i));
                     S::store(head.add(i), S::sub(S::mul(x, cos), S::mul(y, sin)));
                     S::store(head.add(i + half), S::add(S::mul(x, sin), S::mul(y, cos)));
                     i += S::LANES;
@@ -236,8 +242,10 @@ impl Rotation<'_> {
             }
             while i < half {
                 let (a, b) = if self.interleaved { (2 * i, 2 * i + 1) } else { (i, i + half) };
-                let (x, y) = (*head.add(a), *head.add(b));
-                let (cos, sin) = (*self.cos.get_unchecked(i), *self.sin.get_unchecked(i));
+                let x = *head.add(a);
+                let y = *head.add(b);
+                let cos = *self.cos.get_unchecked(i);
+                let sin = *self.sin.get_unchecked(i);
                 *head.add(a) = x * cos - y * sin;
                 *head.add(b) = x * sin + y * cos;
                 i += 1;

@@ -31,7 +31,8 @@ pub(super) fn for_each_row(
     x: &mut Buffer,
     update: impl Fn(usize, &mut [f32]) + Sync,
 ) {
-    let (cols, target) = (x.cols(), Shared::new(x.as_mut_slice()));
+    let cols = x.cols();
+    let target = Shared::new(x.as_mut_slice());
     threads.run(rows, grain(cols), &|_, range| {
         // SAFETY: only this chunk of the parallel loop accesses row `r`.
         range.for_each(|r| update(r, unsafe { target.range(r * cols..(r + 1) * cols) }));
@@ -48,8 +49,10 @@ pub(super) fn rms_norm(
     add: bool,
     out: &mut Buffer,
 ) {
-    let (weight, eps) = (norm.weight.as_slice(), norm.eps);
-    let (cols, width) = (weight.len(), x.cols());
+    let weight = norm.weight.as_slice();
+    let eps = norm.eps;
+    let cols = weight.len();
+    let width = x.cols();
     assert!(out.cols() == width && width.is_multiple_of(cols) && rows <= x.rows() && rows <= out.rows());
     let target = Shared::new(out.as_mut_slice());
     threads.run(rows, grain(width), &|_, range| {
@@ -66,7 +69,9 @@ pub(super) fn rms_norm(
 }
 
 pub(super) fn norm_in_place(isa: Isa, x: &mut [f32], norm: Norm<'_, Vector>) {
-    let (weight, cols, out) = (norm.weight.as_slice(), x.len(), x.as_mut_ptr());
+    let weight = norm.weight.as_slice();
+    let cols = x.len();
+    let out = x.as_mut_ptr();
     assert!(weight.len() == cols, "norm length differs from its input");
     // SAFETY: each pointer is valid for `cols` elements.
     unsafe { dispatch(isa, RmsNorm { x: out, weight: weight.as_ptr(), cols, eps: norm.eps, add: false, out }) };
@@ -110,7 +115,8 @@ pub(super) fn glu(threads: &mut ThreadPool, isa: Isa, gate_up: &Buffer, rows: us
     let target = Shared::new(out.as_mut_slice());
     threads.run(rows, grain(4 * cols), &|_, range| {
         for r in range {
-            let (gate, up) = (gate_up.row(r), &gate_up.row(r)[gate_up.cols() - cols..]);
+            let gate = gate_up.row(r);
+            let up = &gate_up.row(r)[gate_up.cols() - cols..];
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * stride..r * stride + cols) };
             let kernel = Glu { gate: gate.as_ptr(), up: up.as_ptr(), cols, gating, out: out.as_mut_ptr() };
@@ -138,7 +144,9 @@ pub(super) fn gate_by(
             let up = &up.row(r)[part * cols..(part + 1) * cols];
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * cols..(r + 1) * cols) };
-            let (gate, up, out) = (gate.row(r).as_ptr(), up.as_ptr(), out.as_mut_ptr());
+            let gate = gate.row(r).as_ptr();
+            let up = up.as_ptr();
+            let out = out.as_mut_ptr();
             // SAFETY: each pointer is valid for `cols` elements.
             unsafe { dispatch(isa, Glu { gate, up, cols, gating: Gating::Gelu, out }) };
         }
@@ -164,7 +172,8 @@ pub(super) fn qk_norm(
     mean_squares: Option<&Buffer>,
     qkv: &mut Buffer,
 ) {
-    let (stride, target) = (qkv.cols(), Shared::new(qkv.as_mut_slice()));
+    let stride = qkv.cols();
+    let target = Shared::new(qkv.as_mut_slice());
     threads.run(rows, grain(stride), &|_, range| {
         for r in range {
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
@@ -191,7 +200,8 @@ pub(super) fn rope_append(
     (pool, is_by_token): (&KvPool, bool),
     qkv: &mut Buffer,
 ) {
-    let (d, stride) = (shape.head_dim, qkv.cols());
+    let d = shape.head_dim;
+    let stride = qkv.cols();
     let kv = pool.shape().with_heads(shape.kv_heads, d).expect("the KV pool fits the attention heads of the layer").0;
     assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows());
     let slots = &step.groups[layer.group].slots;
@@ -247,12 +257,16 @@ pub(super) fn merge(
     o: &mut Buffer,
     lse: &mut Buffer,
 ) {
-    let (d, heads, width) = (shape.head_dim, shape.heads, shape.q_width());
-    let (o_stride, lse_stride) = (o.cols(), lse.cols());
+    let d = shape.head_dim;
+    let heads = shape.heads;
+    let width = shape.q_width();
+    let o_stride = o.cols();
+    let lse_stride = lse.cols();
     let total: usize = rows.iter().map(|r| r.len()).sum();
     assert!(remote_o.len() >= total * width && remote_lse.len() >= total * heads);
     assert!(o_stride >= width && lse_stride >= heads);
-    let (o, lse) = (Shared::new(o.as_mut_slice()), Shared::new(lse.as_mut_slice()));
+    let o = Shared::new(o.as_mut_slice());
+    let lse = Shared::new(lse.as_mut_slice());
     threads.run(total, grain(2 * width), &|_, range| {
         let mut before = 0;
         for part in rows {
@@ -286,7 +300,8 @@ pub(super) fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_
         return;
     }
     let max = a_lse.max(b_lse);
-    let (wa, wb) = ((*a_lse - max).exp(), (b_lse - max).exp());
+    let wa = (*a_lse - max).exp();
+    let wb = (b_lse - max).exp();
     let sum = wa + wb;
     let kernel = Blend { into: a.as_mut_ptr(), from: b.as_ptr(), len: a.len(), a: wa / sum, b: wb / sum };
     // SAFETY: both slices have `len` elements.
@@ -296,7 +311,8 @@ pub(super) fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_
 
 /// `out[r] = table[tokens[r]]`. With `first`, the table begins at that token, and tokens outside it get zeros.
 pub(super) fn embed(table: &super::Matrix, first: Option<usize>, tokens: &[u32], out: &mut Buffer) {
-    let (stride, cols) = (out.cols(), table.cols());
+    let stride = out.cols();
+    let cols = table.cols();
     for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(tokens) {
         match (token as usize).checked_sub(first.unwrap_or(0)).filter(|index| *index < table.outs()) {
             Some(index) => table.read_row(index, &mut row[..cols]),

@@ -35,7 +35,8 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
     let kv = KvShape { layers: 1, kv_heads: 1, head_dim, block_tokens: 16, dtype: KvDtype::F32 };
     let pool = KvPool::new(kv, 1).unwrap();
     let rope = Rope { inv_freq: vec![1.0; head_dim as usize / 2], magnitude: 1.0, interleaved: false };
-    let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
+    let tokens = vec![0; rows];
+    let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
     let step = StepInput {
         tokens: &tokens,

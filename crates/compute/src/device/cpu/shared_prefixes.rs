@@ -35,22 +35,28 @@ impl Sharing {
     }
 
     pub fn run(&mut self, attention: &mut Attention, threads: &mut ThreadPool, job: Attend<'_>) {
-        let (Self { plan, q, o, lse }, shape) = (self, job.shape);
-        let (width, heads) = (shape.q_width(), shape.heads);
+        let Self { plan, q, o, lse } = self;
+        let shape = job.shape;
+        let width = shape.q_width();
+        let heads = shape.heads;
         attention.run_sequences(threads, Attend { seqs: &plan.own, o: &mut *job.o, lse: &mut *job.lse, ..job });
         q.clear();
         plan.rows.iter().for_each(|&row| q.extend_from_slice(&job.q[row as usize * job.q_stride..][..width]));
         o.resize(q.len(), 0.0);
         lse.resize(plan.rows.len() * heads, 0.0);
-        let (q_stride, o_stride, lse_stride) = (width, width, heads);
+        let q_stride = width;
+        let o_stride = width;
+        let lse_stride = heads;
         let shared = Attend { q, q_stride, seqs: &plan.shared, decoding: Some(0), o, o_stride, lse, lse_stride, ..job };
         attention.run_sequences(threads, shared);
         for (index, (partial, &partial_lse)) in o.chunks_exact(shape.head_dim).zip(&*lse).enumerate() {
-            let (row, head) = (plan.rows[index / heads] as usize, index % heads);
+            let row = plan.rows[index / heads] as usize;
+            let head = index % heads;
             // A shared prefix is never empty, so its log-sum-exp is finite.
             let own_lse = &mut job.lse[row * job.lse_stride + head];
             let top = own_lse.max(partial_lse);
-            let (old, new) = ((*own_lse - top).exp(), (partial_lse - top).exp());
+            let old = (*own_lse - top).exp();
+            let new = (partial_lse - top).exp();
             *own_lse = top + (old + new).ln();
             let (old, new) = (old / (old + new), new / (old + new));
             let own = &mut job.o[row * job.o_stride + head * shape.head_dim..];

@@ -333,8 +333,10 @@ pub(super) mod x86 {
         unsafe {
             let a = _mm512_add_ps(_mm512_unpacklo_ps(v[i], v[i + 1]), _mm512_unpackhi_ps(v[i], v[i + 1]));
             let b = _mm512_add_ps(_mm512_unpacklo_ps(v[i + 2], v[i + 3]), _mm512_unpackhi_ps(v[i + 2], v[i + 3]));
-            let (a, b) = (_mm512_castps_pd(a), _mm512_castps_pd(b));
-            let (low, high) = (_mm512_unpacklo_pd(a, b), _mm512_unpackhi_pd(a, b));
+            let a = _mm512_castps_pd(a);
+            let b = _mm512_castps_pd(b);
+            let low = _mm512_unpacklo_pd(a, b);
+            let high = _mm512_unpackhi_pd(a, b);
             _mm512_add_ps(_mm512_castpd_ps(low), _mm512_castpd_ps(high))
         }
     }
@@ -353,8 +355,10 @@ pub(super) mod x86 {
         unsafe {
             let a = _mm256_add_ps(_mm256_unpacklo_ps(v[i], v[i + 1]), _mm256_unpackhi_ps(v[i], v[i + 1]));
             let b = _mm256_add_ps(_mm256_unpacklo_ps(v[i + 2], v[i + 3]), _mm256_unpackhi_ps(v[i + 2], v[i + 3]));
-            let (a, b) = (_mm256_castps_pd(a), _mm256_castps_pd(b));
-            let (low, high) = (_mm256_unpacklo_pd(a, b), _mm256_unpackhi_pd(a, b));
+            let a = _mm256_castps_pd(a);
+            let b = _mm256_castps_pd(b);
+            let low = _mm256_unpacklo_pd(a, b);
+            let high = _mm256_unpackhi_pd(a, b);
             _mm256_add_ps(_mm256_castpd_ps(low), _mm256_castpd_ps(high))
         }
     }
@@ -427,7 +431,8 @@ pub(super) mod x86 {
         #[inline(always)]
         unsafe fn sums(v: &[__m256; 16]) -> __m256 {
             unsafe {
-                let (a, b) = (quad256(v, 0), quad256(v, 4));
+                let a = quad256(v, 0);
+                let b = quad256(v, 4);
                 _mm256_add_ps(_mm256_permute2f128_ps::<0x20>(a, b), _mm256_permute2f128_ps::<0x31>(a, b))
             }
         }

@@ -40,8 +40,11 @@ impl<'a> State<'a> {
 
     /// The address of a row, which lies inside the pool.
     fn address(&self, blocks: &[KvRun], row: usize) -> *mut f32 {
-        let (shape, at, row_bytes) = (self.pool.shape(), self.first + row, self.width * size_of::<f32>());
-        let (page_rows, layers) = (shape.layer_bytes() / row_bytes, shape.layers as usize);
+        let shape = self.pool.shape();
+        let at = self.first + row;
+        let row_bytes = self.width * size_of::<f32>();
+        let page_rows = shape.layer_bytes() / row_bytes;
+        let layers = shape.layers as usize;
         let page = at / page_rows;
         let offset = self.pool.offset(page % layers, blocks[page / layers].block) + at % page_rows * row_bytes;
         self.pool.memory().as_ptr().wrapping_add(offset).cast()

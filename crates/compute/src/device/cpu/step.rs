@@ -98,7 +98,8 @@ impl Step {
 
     /// What RoPE number `rope` does to the heads of a row.
     pub fn rotation(&self, rope: usize, row: usize) -> Rotation<'_> {
-        let ([cos, sin], rope) = (&self.tables[rope], &self.encoding.ropes[rope]);
+        let [cos, sin] = &self.tables[rope];
+        let rope = &self.encoding.ropes[rope];
         let range = row * rope.inv_freq.len()..(row + 1) * rope.inv_freq.len();
         Rotation { cos: &cos[range.clone()], sin: &sin[range], interleaved: rope.interleaved }
     }

@@ -6,7 +6,8 @@ use crate::device::{Balancing, MAX_BALANCED_STREAMS, Norm, StreamKernels, Stream
 
 impl StreamKernels for CpuDevice {
     fn norm_streams(&mut self, streams: &Buffer, rows: usize, count: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        let (weights, cols) = (norm.weight.as_slice(), streams.cols() / count);
+        let weights = norm.weight.as_slice();
+        let cols = streams.cols() / count;
         assert!(weights.len() == count * cols && out.cols() == weights.len(), "norm of streams: shape mismatch");
         for_each_row(&mut self.threads, rows, out, |row, out| {
             let inputs = streams.row(row).chunks_exact(cols).zip(weights.chunks_exact(cols));
@@ -21,7 +22,8 @@ impl StreamKernels for CpuDevice {
     }
 
     fn mix_streams(&mut self, gates: &Buffer, normed: &Buffer, rows: usize, out: &mut Buffer) {
-        let (cols, share) = (out.cols(), out.cols() as f32 / normed.cols() as f32);
+        let cols = out.cols();
+        let share = out.cols() as f32 / normed.cols() as f32;
         assert!(gates.cols() == normed.cols() && normed.cols().is_multiple_of(cols), "mixing streams: shape mismatch");
         for_each_row(&mut self.threads, rows, out, |row, out| {
             out.fill(0.0);
@@ -33,7 +35,8 @@ impl StreamKernels for CpuDevice {
 
     fn balance_streams(&mut self, balancing: &Balancing<Vector>, rows: usize, scores: &mut Buffer) {
         let Balancing { count, ref factors, ref bias, iterations, eps } = *balancing;
-        let (factors, bias) = (factors.as_slice(), bias.as_slice());
+        let factors = factors.as_slice();
+        let bias = bias.as_slice();
         assert!([scores.cols(), factors.len(), bias.len()] == [stream_weights(count); 3], "balancing: shape mismatch");
         for_each_row(&mut self.threads, rows, scores, |_, x| {
             x.iter_mut().zip(factors).zip(bias).for_each(|((x, factor), bias)| *x = *x * factor + bias);
@@ -44,7 +47,8 @@ impl StreamKernels for CpuDevice {
     }
 
     fn sum_streams(&mut self, streams: &Buffer, rows: usize, weights: Option<&Buffer>, out: &mut Buffer) {
-        let (cols, count) = (out.cols(), streams.cols() / out.cols());
+        let cols = out.cols();
+        let count = streams.cols() / out.cols();
         assert!(streams.cols() == count * cols, "sum of streams: shape mismatch");
         for_each_row(&mut self.threads, rows, out, |row, out| {
             out.fill(0.0);
@@ -100,7 +104,8 @@ fn balance(matrix: &mut [f32], count: usize, iterations: usize, eps: f32) {
 /// Replaces a row's `streams` by their mixes, with a `matrix` `[from, to]`.
 fn mix(matrix: &[f32], count: usize, streams: &mut [f32]) {
     const PIECE: usize = 64;
-    let (cols, mut before) = (streams.len() / count, [[0.0; PIECE]; MAX_BALANCED_STREAMS]);
+    let cols = streams.len() / count;
+    let mut before = [[0.0; PIECE]; MAX_BALANCED_STREAMS];
     for piece in (0..cols).step_by(PIECE).map(|first| first..cols.min(first + PIECE)) {
         for (before, stream) in before.iter_mut().zip(streams.chunks_exact(cols)) {
             before[..piece.len()].copy_from_slice(&stream[piece.clone()]);

@@ -181,7 +181,8 @@ impl ThreadPool {
         if items == 0 {
             return;
         }
-        let (grain, sharing) = (grain.max(1), self.crew.sharing.as_ref());
+        let grain = grain.max(1);
+        let sharing = self.crew.sharing.as_ref();
         let _working = sharing.filter(|_| self.step.is_some()).map(|sharing| sharing.loops_of_steps.take());
         let _turn = sharing.map(|sharing| sharing.loops.take());
         if items <= grain || self.crew.workers.is_empty() {

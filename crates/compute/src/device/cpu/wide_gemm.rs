@@ -55,13 +55,17 @@ impl Microkernel for Wide {
 
     #[target_feature(enable = "avx512f")]
     unsafe fn multiply(tiles: &[Tile], strip: &[f32], out: Output<'_>) {
-        let (steps, has_bias) = (strip.len() / (STEP * STRIP), out.bias.is_none_or(|bias| bias.len() == STRIP));
+        let steps = strip.len() / (STEP * STRIP);
+        let has_bias = out.bias.is_none_or(|bias| bias.len() == STRIP);
         assert!(
             (1..=DEPTH / STEP).contains(&steps) && out.rows.div_ceil(TILE) == tiles.len() && has_bias,
             "GEMM: shape mismatch"
         );
-        let (mut ahead, stride) = (strip.as_ptr_range().end, size_of_val(strip).div_ceil(tiles.len() * steps));
-        let (mut to, mut left, mut bias) = (out.at, out.rows, [_mm512_setzero_ps(); VECTORS]);
+        let mut ahead = strip.as_ptr_range().end;
+        let stride = size_of_val(strip).div_ceil(tiles.len() * steps);
+        let mut to = out.at;
+        let mut left = out.rows;
+        let mut bias = [_mm512_setzero_ps(); VECTORS];
         // SAFETY: `strip` has `steps` steps, a tile's rows have at least as many, and the caller vouches for the rows of
         // `out`. Prefetches may go anywhere.
         unsafe {

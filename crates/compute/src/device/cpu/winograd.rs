@@ -98,7 +98,8 @@ impl Tile {
         let vectors = x.as_chunks::<LANES>().0;
         let load = |vector: &[f32; LANES]| bytemuck::cast::<_, __m256>(*vector);
         // Each product of a pair appears in both of its lanes.
-        let (mut squares, mut pairs) = ([_mm256_setzero_ps(); 2], [_mm256_setzero_ps(); 2]);
+        let mut squares = [_mm256_setzero_ps(); 2];
+        let mut pairs = [_mm256_setzero_ps(); 2];
         for (i, vector) in vectors.iter().enumerate() {
             _mm_prefetch::<_MM_HINT_T0>(next.wrapping_add(i * LANES).cast());
             let x = load(vector);
@@ -128,10 +129,12 @@ unsafe fn multiply(tiles: &[Tile], strip: &[f32], out: Output<'_>) {
     let (weights, terms) = strip.split_at(strip.len() - TERMS);
     let steps = weights.len() / (STEP * STRIP);
     assert!((1..=DEPTH / STEP).contains(&steps) && out.rows.div_ceil(TILE) == tiles.len(), "GEMM: shape mismatch");
-    let (mut ahead, stride) = (strip.as_ptr_range().end, size_of_val(strip).div_ceil(tiles.len() * steps));
+    let mut ahead = strip.as_ptr_range().end;
+    let stride = size_of_val(strip).div_ceil(tiles.len() * steps);
     let [pairs, _, low, high]: [__m256; 4] = bytemuck::pod_read_unaligned(bytemuck::cast_slice(terms));
     let bias: Option<[__m256; 2]> = out.bias.map(|bias| bytemuck::pod_read_unaligned(bytemuck::cast_slice(bias)));
-    let (mut to, mut left) = (out.at, out.rows);
+    let mut to = out.at;
+    let mut left = out.rows;
     for tile in tiles {
         let mut sums = [[_mm256_setzero_ps(); 2]; TILE];
         for row in 0..TILE {

@@ -83,7 +83,8 @@ impl Creditor {
     pub(super) fn start_relaying(&mut self, peer: PeerId) {
         let Some(lane) = self.lanes.lane(peer) else { return };
         let CreditorEnd { inbox, outbox, writer, direct, .. } = &lane.link;
-        let (layers, geometry) = (lane.layers().clone(), *inbox.geometry());
+        let layers = lane.layers().clone();
+        let geometry = *inbox.geometry();
         // With sparse attention, the keys of a layer are not known before its query.
         if direct.is_some() || lane.is_sparse() || !self.kernel.launches_ahead(lane.pool_view(), geometry.dtype) {
             return;
@@ -92,7 +93,8 @@ impl Creditor {
             return unused::report(FEATURE, NO_QUEUE);
         }
         let join = || -> anyhow::Result<Relayed> {
-            let (words, done) = (Arc::new(LaneWords::new(layers.len())?), LaneWords::new(layers.len())?);
+            let words = Arc::new(LaneWords::new(layers.len())?);
+            let done = LaneWords::new(layers.len())?;
             let timer = GateTimer::new(words.clone())?;
             let peer_inbox = PeerInbox::Host { slots: outbox.memory().clone(), words: done.memory().clone() };
             let endpoints = DirectEndpoints { layers, geometry, inbox: inbox.memory().clone(), words, peer_inbox };

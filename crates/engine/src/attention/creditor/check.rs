@@ -62,17 +62,20 @@ impl Creditor {
 /// `plans` counts the steps that `kernel` has been given.
 fn compare(kernel: &mut dyn HolderKernel, subject: Subject, plans: &mut u64) -> Result<()> {
     let Subject { shape, heads, is_sparse } = subject;
-    let (rng, owner_shape) = (&mut StdRng::seed_from_u64(0), KvShape { layers: 1, ..shape });
+    let rng = &mut StdRng::seed_from_u64(0);
+    let owner_shape = KvShape { layers: 1, ..shape };
     let mut cpu = CpuHolder::new(CpuOptions { threads: 1, pin: false, ..CpuOptions::default() })?;
     let kv = random_kv(rng, shape.dtype, 2 * BLOCKS as usize * shape.layer_bytes());
     let guest_pool = |kernel: &mut dyn HolderKernel| {
         let owner = kernel.scratch_pool(owner_shape, 2 * BLOCKS)?;
         owner.write(0, &kv).map_err(|error| DeviceError::System(error.to_string()))?;
         let slabs = Slabs::plan(&owner, KvShape { layers: 2, ..shape }, owner.blocks()).expect("two layers fit");
-        let (pool, blocks) = (slabs.pool(&owner), (0..slabs.count()).flat_map(move |slab| slabs.blocks(slab)));
+        let pool = slabs.pool(&owner);
+        let blocks = (0..slabs.count()).flat_map(move |slab| slabs.blocks(slab));
         Ok::<_, DeviceError>((Arc::new(if is_sparse { pool.by_token().expect("it is small") } else { pool }), blocks))
     };
-    let ((pool, blocks), (reference, _)) = (guest_pool(kernel)?, guest_pool(&mut cpu)?);
+    let (pool, blocks) = guest_pool(kernel)?;
+    let (reference, _) = guest_pool(&mut cpu)?;
     // With sparse attention, each token is a block of its own, and each row a sequence.
     let (tokens, per_block) = if is_sparse { (1, shape.block_tokens) } else { (shape.block_tokens, 1) };
     let blocks = blocks.flat_map(|block| block * per_block..(block + 1) * per_block);
@@ -82,16 +85,19 @@ fn compare(kernel: &mut dyn HolderKernel, subject: Subject, plans: &mut u64) -> 
     let layer = LayerAttention { heads, window: None, kv: 2 * packed as usize - 1 };
     for rows in ROWS {
         let (count, rows_each) = if is_sparse { (rows, 1) } else { (1, rows) };
-        let (position, len) = (runs.len() as u32 * tokens, runs.len() as u32);
+        let position = runs.len() as u32 * tokens;
+        let len = runs.len() as u32;
         let seq = |row| AttnSeq { row, rows: rows_each, position, run: row * len, runs: len };
-        let (seqs, runs) = (Vec::from_iter((0..count).map(seq)), runs.repeat(count as usize));
+        let seqs = Vec::from_iter((0..count).map(seq));
+        let runs = runs.repeat(count as usize);
         // These numbers are exact in 16 bits.
         let elements = rows as usize * heads.q_width();
         let queries = Vec::from_iter((0..elements).map(|_| f32::from(rng.random_range(-16i8..=16)) / 16.0));
         *plans += 1;
         let attend = |kernel: &mut dyn HolderKernel, pool| {
             let mut partials = vec![0f32; elements + rows as usize * heads.heads];
-            let (queries, bytes) = (bytemuck::cast_slice(&queries), bytemuck::cast_slice_mut(&mut partials));
+            let queries = bytemuck::cast_slice(&queries);
+            let bytes = bytemuck::cast_slice_mut(&mut partials);
             let body = SlotBody { dtype: QueryDtype::F32, queries, partials: bytes };
             kernel.micro_attention(&layer, pool, &HeldStep { id: *plans, seqs: &seqs, runs: &runs }, body)?;
             Ok::<_, DeviceError>(partials)

@@ -99,9 +99,12 @@ impl Creditor {
         peer: PeerId,
         ValidHello { hello, pool, first_layer }: &ValidHello,
     ) -> anyhow::Result<(CreditorEnd, Accept)> {
-        let (layers, allocator, mut regions) = (hello.attention(), self.kernel.inbox_allocator(), Vec::new());
+        let layers = hello.attention();
+        let allocator = self.kernel.inbox_allocator();
+        let mut regions = Vec::new();
         let geometry = Geometry::of(&layers, hello.max_rows as usize, hello.queries);
-        let (inbox, outbox) = (Mailbox::new(geometry)?, Mailbox::new(geometry)?);
+        let inbox = Mailbox::new(geometry)?;
+        let outbox = Mailbox::new(geometry)?;
         let inbox_region = self.register(inbox.memory(), Access::RemoteWrite, &mut regions)?;
         let outbox_region = self.register(outbox.memory(), Access::LocalOnly, &mut regions)?;
 
@@ -110,7 +113,8 @@ impl Creditor {
         // is in the same kind of memory as the rows.
         let layer_bytes = pool.shape().layer_bytes();
         let slots = if pool.on_host().is_some() && !pool.is_guest() { 0 } else { ring_slots(layer_bytes) };
-        let (bytes, log) = (slots * layer_bytes, |fallback: Fallback| fallback.log());
+        let bytes = slots * layer_bytes;
+        let log = |fallback: Fallback| fallback.log();
         let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
         let has_gpu_rows = hello.device_key.is_some() && self.kernel.supports_in_place(geometry.dtype);
         let is_ring_on_gpu = slots > 0 && (has_gpu_rows || self.transport.writes_between_gpu_and_host());
@@ -132,7 +136,8 @@ impl Creditor {
         };
 
         // Rows bypass host memory only if the debtor has offered that too.
-        let (mut direct, mut device_region) = (None, None);
+        let mut direct = None;
+        let mut device_region = None;
         // With sparse attention the hosts take part in every exchange.
         let joins = self.kernel.joins(hello.debtor).filter(|_| self.transport.shares_memory() && hello.top_k.is_none());
         match (hello.device_key.clone().map(RemoteKey::from), joins, &mut gpudirect) {
@@ -162,7 +167,8 @@ impl Creditor {
             device_key: device_region.map(|region| self.transport.remote_key(region)).transpose()?.map(Into::into),
             first_layer: *first_layer,
         };
-        let (writer, partial_key) = (SlotWriter { peer, outbox_region, gpudirect }, hello.partial_key.clone().into());
+        let writer = SlotWriter { peer, outbox_region, gpudirect };
+        let partial_key = hello.partial_key.clone().into();
         Ok((CreditorEnd { inbox, outbox, writer, partial_key, plan_id: 0, ring, direct, regions }, accept))
     }
 
@@ -221,7 +227,8 @@ impl Creditor {
         let Some(lane) = self.lanes.lane(peer) else { return };
         let layers = lane.layers().clone();
         let CreditorEnd { inbox, partial_key, direct: Some(direct), .. } = &mut lane.link else { return };
-        let (keys, size) = ([&*partial_key, &direct.debtor_key], InboxSize { ring: 0, ..direct.size });
+        let keys = [&*partial_key, &direct.debtor_key];
+        let size = InboxSize { ring: 0, ..direct.size };
         let allocator = self.kernel.inbox_allocator();
         let peer_inbox = match peer_mapping::map(
             &mut *self.transport,
@@ -236,7 +243,8 @@ impl Creditor {
             Mapping::Pending => return self.mapping.push(peer),
             Mapping::Failed => return,
         };
-        let (inbox, words) = (inbox.memory().clone(), direct.words.clone());
+        let inbox = inbox.memory().clone();
+        let words = direct.words.clone();
         let reply = if direct.joins == Joins::Prompts { LaneMessage::MappedForPrefill } else { LaneMessage::Mapped };
         match self.kernel.join(peer.0, DirectEndpoints { layers, geometry: size.geometry, inbox, words, peer_inbox }) {
             Ok(()) => self.reply(peer, &reply),

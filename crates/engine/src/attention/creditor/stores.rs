@@ -52,8 +52,10 @@ impl Creditor {
         let Some(write) = lane.start_write(store) else {
             return self.close(peer, &Refusal::Violation("a write to blocks that are not reserved"));
         };
-        let (pool, Store { layer, first_slot, blocks }) = (lane.pool_view(), store);
-        let (layer, layer_bytes) = (*layer as usize, pool.shape().layer_bytes());
+        let pool = lane.pool_view();
+        let Store { layer, first_slot, blocks } = store;
+        let layer = *layer as usize;
+        let layer_bytes = pool.shape().layer_bytes();
         let start = *first_slot as usize * layer_bytes;
         let started = match lane.link.ring.as_ref().filter(|ring| start + blocks.len() * layer_bytes <= ring.bytes) {
             Some(Ring { device: Some(address), .. }) => {

@@ -166,7 +166,8 @@ fn ring_slots_and_placements_wait_for_the_copy_but_other_debtors_do_not() {
 
     unfinished.store(1, Ordering::Relaxed);
     assert_eq!(storing.replies(&mut creditor), [LaneMessage::Stored(1)]);
-    let (pool, block) = (manager.pool().unwrap(), storing.placement.block);
+    let pool = manager.pool().unwrap();
+    let block = storing.placement.block;
     assert!(pool.table().writer(block).is_some(), "the rBlock is visible before its last layer is stored");
     assert!(creditor.stores.needs_polling());
 
@@ -180,7 +181,8 @@ fn ring_slots_and_placements_wait_for_the_copy_but_other_debtors_do_not() {
 fn a_block_is_not_reused_during_a_copy_although_its_loan_has_ended() {
     let unfinished = Arc::new(AtomicUsize::new(0));
     let (mut creditor, mut manager) = creditor(Box::new(Background(unfinished.clone())));
-    let (mut debtor, pool) = (TestDebtor::new(&mut creditor, &mut manager, 1), manager.pool().unwrap());
+    let mut debtor = TestDebtor::new(&mut creditor, &mut manager, 1);
+    let pool = manager.pool().unwrap();
     debtor.store(0);
     assert_eq!(debtor.replies(&mut creditor), []);
     let record = manager.loans().next().unwrap().clone();
@@ -197,7 +199,9 @@ fn a_block_is_not_reused_during_a_copy_although_its_loan_has_ended() {
 #[test]
 fn a_shrinking_loan_waits_only_for_writes_to_the_blocks_that_it_loses() {
     let mut manager = creditor(Box::new(Background(Arc::default()))).1;
-    let (debtor, loans, pool) = (InstanceId(1), manager.lent_pool().clone(), manager.pool().unwrap());
+    let debtor = InstanceId(1);
+    let loans = manager.lent_pool().clone();
+    let pool = manager.pool().unwrap();
     let grant = manager.reserve(Duration::ZERO, debtor, 1, 3, &SHAPE).unwrap();
     let second = [grant.blocks[0].start + 1];
     let write = loans.start_write(debtor, &pool, &second).unwrap();

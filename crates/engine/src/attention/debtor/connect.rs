@@ -75,7 +75,9 @@ impl Debtor {
         stats: Arc<ExchangeStats>,
     ) -> distkv_fabric::Result<Self> {
         let mut writes = Writes::new(WriteSource::new(&pool)?);
-        let (count, mut usable, mut no_gpudirect) = (transports.len(), Vec::new(), Vec::new());
+        let count = transports.len();
+        let mut usable = Vec::new();
+        let mut no_gpudirect = Vec::new();
         let gpu_memory = pool.on_accelerator().and_then(|memory| memory.for_nic());
         for (index, mut transport) in transports.into_iter().enumerate() {
             let name = transport.name();
@@ -103,7 +105,9 @@ impl Debtor {
             transports: usable.iter().map(|transport| transport.name()).collect(),
             open_timeout: config.deadline,
         });
-        let (start, launch, (leased, closed, events)) = (Instant::now(), None, Default::default());
+        let start = Instant::now();
+        let launch = None;
+        let (leased, closed, events) = Default::default();
         Ok(Self {
             config,
             pool,
@@ -193,9 +197,11 @@ impl Debtor {
 
     /// Allocates a lane's buffers, and sends the hello that describes them.
     fn connect(&mut self, creditor: InstanceId, index: usize, address: &Address) -> distkv_fabric::Result<DebtorEnd> {
-        let (DebtorConfig { layers, .. }, transport) = (&self.config, &mut *self.transports[index]);
+        let DebtorConfig { layers, .. } = &self.config;
+        let transport = &mut *self.transports[index];
         let geometry = Geometry::of(layers, self.config.max_rows, self.config.queries);
-        let (inbox, outbox) = (Arc::new(Mailbox::new(geometry)?), Arc::new(Mailbox::new(geometry)?));
+        let inbox = Arc::new(Mailbox::new(geometry)?);
+        let outbox = Arc::new(Mailbox::new(geometry)?);
         let port = LanePort { inbox, outbox, words: Arc::new(LaneWords::new(layers.len())?), gpudirect: None };
         let inbox_region = transport.register(port.inbox.memory(), Access::RemoteWrite)?;
         let outbox_region = transport.register(port.outbox.memory(), Access::LocalOnly)?;
@@ -216,8 +222,9 @@ impl Debtor {
             (PeerMapping::Unavailable, gpudirect, region)
         };
 
-        let ((max_rows, queries), partial_key) =
-            ((geometry.max_rows as u32, geometry.dtype), transport.remote_key(inbox_region)?.into());
+        let max_rows = geometry.max_rows as u32;
+        let queries = geometry.dtype;
+        let partial_key = transport.remote_key(inbox_region)?.into();
         let hello = LaneHello {
             device_key: device_region.map(|region| transport.remote_key(region)).transpose()?.map(Into::into),
             part: self.config.part,
@@ -248,14 +255,16 @@ impl Debtor {
     pub(super) fn map_creditor_inboxes(&mut self) {
         let inboxes = self.config.inboxes.as_ref();
         for (creditor, lane) in self.lanes.lanes_mut() {
-            let (link, exports) = (&mut lane.link, &lane.exports);
+            let link = &mut lane.link;
+            let exports = &lane.exports;
             link.port.words.check_claim();
             let (mut imported, flags_key) = match (&link.mapping, &exports.device) {
                 (PeerMapping::NotStarted, Some(key)) => (None, key),
                 (PeerMapping::Requested(imported), Some(key)) => (imported.clone(), key),
                 _ => continue,
             };
-            let (transport, peer) = (&mut *self.transports[link.transport], link.writer.peer);
+            let transport = &mut *self.transports[link.transport];
+            let peer = link.writer.peer;
             let report = |fallback| self.stats.paths.report(creditor, fallback);
             let size = InboxSize { layers: link.port.words.layers(), geometry: *link.port.inbox.geometry(), ring: 0 };
             if let (PeerMapping::NotStarted, Some(inboxes)) = (&link.mapping, inboxes) {
@@ -288,7 +297,9 @@ impl Debtor {
     pub(super) fn register_lanes<D: Device>(&mut self, device: &mut D) -> device::Result<()> {
         self.closed.drain(..).for_each(|creditor| device.close_lane(creditor));
         for (creditor, lane) in self.lanes.lanes_mut().filter(|(_, lane)| lane.is_used()) {
-            let (direct, is_peer_mapped, link) = (lane.is_direct(), lane.is_peer_mapped(), &mut lane.link);
+            let direct = lane.is_direct();
+            let is_peer_mapped = lane.is_peer_mapped();
+            let link = &mut lane.link;
             let transport = self.transports[link.transport].name();
             let publish = |direct, device_memory| {
                 self.stats.paths.set_lane(creditor, Some(LaneEntry { transport, direct, device_memory }));

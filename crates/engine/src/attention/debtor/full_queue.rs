@@ -40,15 +40,18 @@ mod tests {
     #[test]
     fn a_full_queue_fails_a_message_only_if_the_peer_does_not_read() {
         let [mut debtor, mut creditor] = [(); 2].map(|()| LoopbackTransport::bind());
-        let (peer, message) = (debtor.connect(&creditor.address(), b"").unwrap(), vec![7; MAX_SEND / 2]);
-        let (mut is_connected, count) = (false, 4 * QUEUE_LIMIT / message.len());
+        let peer = debtor.connect(&creditor.address(), b"").unwrap();
+        let message = vec![7; MAX_SEND / 2];
+        let mut is_connected = false;
+        let count = 4 * QUEUE_LIMIT / message.len();
         let mut send_all = |patience| {
             let mut defer = |event| is_connected |= matches!(event, OwnedEvent::Connected(_));
             (0..count)
                 .try_for_each(|_| post_with_patience(&mut debtor, patience, &mut defer, |it| it.send(peer, &message)))
         };
         assert!(matches!(send_all(Duration::from_millis(10)), Err(Error::Full { .. })));
-        let (is_sent, mut received) = (AtomicBool::new(false), 0);
+        let is_sent = AtomicBool::new(false);
+        let mut received = 0;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_sent.load(Ordering::Relaxed) {

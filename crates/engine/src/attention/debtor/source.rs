@@ -43,7 +43,8 @@ impl WriteSource {
         blocks: impl Iterator<Item = BlockIndex>,
         copier: Option<&mut (dyn LayerCopier + 'static)>,
     ) -> distkv_fabric::Result<Vec<u64>> {
-        let (in_pool, len) = (blocks.map(|block| self.pool.offset(layer, block)), self.pool.shape().layer_bytes());
+        let in_pool = blocks.map(|block| self.pool.offset(layer, block));
+        let len = self.pool.shape().layer_bytes();
         let Some(buffer) = &self.buffer else { return Ok(in_pool.map(|offset| offset as u64).collect()) };
         let parts: Vec<_> = in_pool.zip((self.used..buffer.len() / len).map(|slot| slot * len)).collect();
         match copier {
@@ -120,7 +121,8 @@ mod tests {
         assert_eq!(staged.len(), MIN_SLOTS);
         assert!(source.stage(0, [0].into_iter(), None).unwrap().is_empty(), "the buffer is full");
         for (i, at) in staged.drain(..).enumerate() {
-            let (layer, block) = (i / (MIN_SLOTS / 2), i % (MIN_SLOTS / 2) % 3);
+            let layer = i / (MIN_SLOTS / 2);
+            let block = i % (MIN_SLOTS / 2) % 3;
             let mut byte = [0];
             source.memory().read(at as usize, &mut byte).unwrap();
             assert_eq!(byte[0] as usize, layer * 3 + block + 1, "layer {layer} of block {block}");

@@ -60,7 +60,8 @@ impl Sparse {
         let Some(SparseConfig { top_k, .. }) = config.sparse.as_ref().filter(|_| !lanes.is_local()) else {
             return Ok(());
         };
-        let (width, values) = (2 * top_k, &mut self.selection);
+        let width = 2 * top_k;
+        let values = &mut self.selection;
         values.resize(rows * width, 0.0);
         device.download(selection, rows, values)?;
         for (_, lane) in lanes.lanes_mut() {
@@ -76,7 +77,8 @@ impl Sparse {
         }
         let token_bytes = shape.layer_bytes() / shape.block_tokens as usize;
         for (_, lane) in lanes.queried() {
-            let (selection, link) = (lane.selection(), &lane.link);
+            let selection = lane.selection();
+            let link = &lane.link;
             let fits = HEADER + selection.keys() * token_bytes <= link.port.inbox.geometry().stride();
             let is_on_host = lane.exports.ring_slots() == 0 && link.writer.row_buffer().is_none();
             let may_gather = is_on_host && fits && selection.rows().count() <= MAX_GATHERED_ROWS;
@@ -96,17 +98,20 @@ impl Sparse {
         let Some(kernel) = config.sparse.as_mut().and_then(|sparse| sparse.gather_kernel.as_deref_mut()) else {
             return;
         };
-        let (layer, mut failed) = (LayerAttention { kv: 0, ..config.layers[layer] }, Vec::new());
+        let layer = LayerAttention { kv: 0, ..config.layers[layer] };
+        let mut failed = Vec::new();
         for (creditor, lane) in lanes.queried() {
             let (Some(gathers), started_ns) = (lane.gathers(), monotonic_ns()) else { continue };
             if gathers {
-                let (buffers, port) = (&mut self.buffers, &lane.link.port);
+                let buffers = &mut self.buffers;
+                let port = &lane.link.port;
                 let attended = GatherBuffers::get(buffers, kernel, shape, port)
                     .and_then(|buffers| buffers.attend(kernel, &layer, port, lane.slot(), lane.selection()));
                 failed.extend(attended.err().map(|error| (creditor, LaneError::io(error))));
                 stats.record_gather();
             }
-            let (keys, ns) = (lane.selection().keys(), lane.link.round_trip_ns + monotonic_ns() - started_ns);
+            let keys = lane.selection().keys();
+            let ns = lane.link.round_trip_ns + monotonic_ns() - started_ns;
             lane.link.gather_choice.record(gathers, keys, ns);
         }
         for (creditor, error) in failed {
@@ -126,10 +131,12 @@ impl GatherBuffers {
         if let Some(buffers) = known {
             return Ok(buffers);
         }
-        let (shape, mut geometry) = (KvShape { layers: 1, block_tokens: 1, ..*shape }, *port.inbox.geometry());
+        let shape = KvShape { layers: 1, block_tokens: 1, ..*shape };
+        let mut geometry = *port.inbox.geometry();
         let pool = Arc::new(KvPool::new(shape, (geometry.stride() / shape.layer_bytes()).max(1) as u32)?);
         geometry.max_rows = geometry.max_rows.min(MAX_GATHERED_ROWS);
-        let (queries, partials) = (Mailbox::new(geometry)?, Mailbox::new(geometry)?);
+        let queries = Mailbox::new(geometry)?;
+        let partials = Mailbox::new(geometry)?;
         kernel.register_memory(queries.memory())?;
         kernel.register_memory(partials.memory())?;
         Ok(known.insert(Self { pool, queries, partials, tokens: TokenLists::default(), steps: 0 }))
@@ -149,12 +156,15 @@ impl GatherBuffers {
         for (keys, row) in selection.rows().zip(0..) {
             self.tokens.add_tokens(row, keys.start as u32..keys.end as u32);
         }
-        let (rows, layout) = (self.tokens.seqs.len(), port.inbox.geometry().row_layout(layer.heads.head_dim));
-        let (query_bytes, partial_bytes) = (layout.bytes(rows), layout.partial_bytes(rows) - HEADER);
+        let rows = self.tokens.seqs.len();
+        let layout = port.inbox.geometry().row_layout(layer.heads.head_dim);
+        let query_bytes = layout.bytes(rows);
+        let partial_bytes = layout.partial_bytes(rows) - HEADER;
         self.queries.write_row(0, 0, port.outbox.body(slot, query_bytes));
         self.steps += 1;
         let step = HeldStep { id: self.steps, seqs: &self.tokens.seqs, runs: &self.tokens.runs };
-        let (queries, partials) = (self.queries.body(0, query_bytes), self.partials.body_mut(0, partial_bytes));
+        let queries = self.queries.body(0, query_bytes);
+        let partials = self.partials.body_mut(0, partial_bytes);
         kernel.micro_attention(layer, &self.pool, &step, SlotBody { dtype: layout.dtype, queries, partials })?;
         port.inbox.write_row(slot, 0, self.partials.body(0, partial_bytes));
         Ok(())

@@ -52,7 +52,8 @@ impl Debtor {
     /// step, the second half completes it.
     fn completed_layer(&self, layer: usize) -> Option<usize> {
         let is_streaming = !self.writes.streaming.is_empty() && self.lanes.half() != Some(0);
-        let (layers, shape) = (&self.config.layers, self.pool.shape());
+        let layers = &self.config.layers;
+        let shape = self.pool.shape();
         match self.config.sparse {
             _ if !is_streaming => None,
             Some(SparseConfig { has_entries: true, .. }) => {
@@ -195,7 +196,8 @@ impl Debtor {
     /// Executes the queued copies, and tells the creditors which slots of their staging rings are filled.
     fn announce(&mut self) {
         // The copies come first, because closing a lane unmaps its ring.
-        let (copies, layer_bytes) = (&self.writes.copies, self.pool.shape().layer_bytes());
+        let copies = &self.writes.copies;
+        let layer_bytes = self.pool.shape().layer_bytes();
         let copied = match self.writes.marked.and(self.config.layer_copier.as_deref_mut()) {
             Some(copier) if !copies.is_empty() => copy_out(&self.pool, copier, copies.iter().copied()),
             _ => self.pool.copy_out(copies, layer_bytes),

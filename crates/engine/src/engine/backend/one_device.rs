@@ -68,7 +68,8 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
     }
 
     fn forward(&mut self, batch: &Batch) -> Result<(), StepError> {
-        let (Own { device, model, pool, debtor }, _pass) = (&mut self.0, range(pass_name(batch)));
+        let Own { device, model, pool, debtor } = &mut self.0;
+        let _pass = range(pass_name(batch));
         let Some(halves) = &batch.halves else {
             return model.forward(device, pool, &batch.input(), debtor).map_err(of_device);
         };
@@ -82,7 +83,8 @@ impl<D: Device + 'static> Backend for OneDevice<D> {
         transfers: &TransferService,
         is_cancelled: &dyn Fn() -> bool,
     ) -> (Result<(), StepError>, Result<Duration, TurnError>) {
-        let (Own { device, model, pool, debtor }, _pass) = (&mut self.0, range(c"prefill"));
+        let Own { device, model, pool, debtor } = &mut self.0;
+        let _pass = range(c"prefill");
         let slices = model.config().slices(pool.shape());
         let mut hook = TurnHook::start(batch, debtor, transfers, pool, slices.into(), is_cancelled);
         let computed = model.forward(device, pool, &batch.input(), &mut hook).map_err(of_device);

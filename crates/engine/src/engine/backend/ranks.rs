@@ -62,7 +62,8 @@ impl<D: Device + 'static> Backend for Ranks<D> {
 
     fn within_limit<W, T>(worker: &mut W, backend: fn(&W) -> &Self, drive: impl FnOnce(&mut W) -> T) -> T {
         let leader = &backend(worker).leader;
-        let (watch, limit) = (leader.watch().clone(), leader.step_timeout);
+        let watch = leader.watch().clone();
+        let limit = leader.step_timeout;
         watch.within(limit, "a step", || drive(worker))
     }
 
@@ -90,7 +91,8 @@ impl<D: Device + 'static> Backend for Ranks<D> {
     }
 
     fn forward(&mut self, batch: &Batch) -> Result<(), StepError> {
-        let (Own { device, model, pool, debtor }, _pass) = (&mut self.own, range(pass_name(batch)));
+        let Own { device, model, pool, debtor } = &mut self.own;
+        let _pass = range(pass_name(batch));
         Ok(self.leader.start(device, model, pool, debtor, &batch.input()).map_err(ended)?)
     }
 
@@ -100,7 +102,8 @@ impl<D: Device + 'static> Backend for Ranks<D> {
         transfers: &TransferService,
         is_cancelled: &dyn Fn() -> bool,
     ) -> (Result<(), StepError>, Result<Duration, TurnError>) {
-        let (Self { own: Own { device, model, pool, debtor }, leader }, _pass) = (self, range(c"prefill"));
+        let Self { own: Own { device, model, pool, debtor }, leader } = self;
+        let _pass = range(c"prefill");
         let slices = model.config().slices(pool.shape());
         let slices = of_tensor_ranks(&slices, leader.layout().tensor as u32, pool.shape().layers);
         let mut hook = TurnHook::start(batch, debtor, transfers, pool, slices.into(), is_cancelled);

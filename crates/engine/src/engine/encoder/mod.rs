@@ -91,7 +91,8 @@ impl EncoderEngine {
             received: 0,
         };
         let thread = std::thread::Builder::new().name("encoder".into()).spawn(move || engine.run(inbox))?;
-        let (draining, lost) = (front.draining.clone(), front.lost.clone());
+        let draining = front.draining.clone();
+        let lost = front.lost.clone();
         Ok(Running { handle: EngineHandle::new(front), commands, draining, lost, thread })
     }
 
@@ -230,7 +231,8 @@ impl EncoderEngine {
 
     /// The step that is about to be computed has these `rows` and `pairs`.
     fn publish(&mut self, rows: usize, pairs: u64) {
-        let (mut stats, backlog) = (self.front.lock_stats(), self.queue.backlog());
+        let mut stats = self.front.lock_stats();
+        let backlog = self.queue.backlog();
         // Under the lock, so that every request is counted in one of the two.
         let waiting = self.queue.waiting_tenants().map(|tenant| (tenant, 1));
         self.front.lock_queue().publish(std::mem::take(&mut self.received), waiting);

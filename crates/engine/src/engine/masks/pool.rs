@@ -106,13 +106,16 @@ impl Masks {
     }
 
     pub(super) fn start(&mut self, task: Task, is_slow: bool) -> MaskJob {
-        let ((sender, outcome), progress) = (sync_channel(1), Arc::<Progress>::default());
-        let (job, engine) = (MaskJob { outcome, progress: progress.clone() }, self.engine.clone());
+        let (sender, outcome) = sync_channel(1);
+        let progress = Arc::<Progress>::default();
+        let job = MaskJob { outcome, progress: progress.clone() };
+        let engine = self.engine.clone();
         let work = move || {
             if progress.lock().is_abandoned {
                 return;
             }
-            let (before, mut states) = (cpu_time(), Vec::new());
+            let before = cpu_time();
+            let mut states = Vec::new();
             let failure = task.run(&progress, &mut states).err();
             states.extend(failure.map(Err));
             let mut status = progress.lock();
@@ -134,7 +137,8 @@ impl Masks {
 impl Task {
     fn run(self, progress: &Progress, states: &mut Vec<Result<GrammarState, Problem>>) -> Result<(), Problem> {
         let state_of = |mut matcher: GrammarMatcher| {
-            let (is_terminated, allowed) = (matcher.is_terminated(), matcher.next_token_mask()?);
+            let is_terminated = matcher.is_terminated();
+            let allowed = matcher.next_token_mask()?;
             Ok::<_, Problem>(GrammarState { matcher, allowed, is_terminated })
         };
         match self {
@@ -170,7 +174,8 @@ fn cpu_time() -> Duration {
 
 fn start_threads(is_slow: bool) -> Sender<Work> {
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let (count, (sender, queue)) = ((cores / CORES_PER_THREAD).clamp(MIN_THREADS, MAX_THREADS), channel::<Work>());
+    let count = (cores / CORES_PER_THREAD).clamp(MIN_THREADS, MAX_THREADS);
+    let (sender, queue) = channel::<Work>();
     let queue = Arc::new(Mutex::new(queue));
     for number in (usize::from(is_slow) * count..).take(count) {
         let queue = queue.clone();

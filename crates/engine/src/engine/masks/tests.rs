@@ -49,7 +49,9 @@ impl Rig {
         let abc = ["a", "b", "c"].map(|letter| tokenizer.encode(letter, false).unwrap()[0]).into();
         let compiler = GrammarCompiler::new(tokenizer, 320, vec![257]);
         let constraint = compiler.compile(GrammarSource::Text("start: \"abc\""), Salt::NONE).unwrap();
-        let ((engine, inbox), (fast, fast_queue), (slow, slow_queue)) = (sync_channel(8), channel(), channel());
+        let (engine, inbox) = sync_channel(8);
+        let (fast, fast_queue) = channel();
+        let (slow, slow_queue) = channel();
         let mut pool = Masks::new(engine);
         pool.queues = [Some(fast), Some(slow)];
         let masks = SequenceMasks::begin(constraint, Vec::new(), &mut pool);
@@ -85,7 +87,8 @@ impl Rig {
 
     /// Returns the sequences that had rows in the step, and those that get a token.
     fn step(&mut self, token: u32) -> [Vec<SeqId>; 2] {
-        let (Self { scheduler, pool, masks, .. }, mut batch) = (self, Batch::default());
+        let Self { scheduler, pool, masks, .. } = self;
+        let mut batch = Batch::default();
         before_step([(CONSTRAINED, &mut *masks)].into_iter(), false, scheduler);
         scheduler.poll_batch(Duration::ZERO, &mut batch);
         let scheduled = batch.items.iter().map(|item| item.seq).collect();
@@ -107,7 +110,9 @@ impl Rig {
 #[test]
 fn a_sequence_whose_mask_is_late_sits_out_the_steps_until_it_is_ready() {
     let mut rig = Rig::new();
-    let (both, plain, abc) = (vec![CONSTRAINED, PLAIN], vec![PLAIN], rig.abc.clone());
+    let both = vec![CONSTRAINED, PLAIN];
+    let plain = vec![PLAIN];
+    let abc = rig.abc.clone();
     assert_eq!(rig.compute_masks(), [1, 0]);
     assert_eq!(rig.step(abc[0]), [both.clone(), both.clone()]);
     assert!(rig.inbox.try_recv().is_err(), "a mask that nobody awaits does not wake the engine");

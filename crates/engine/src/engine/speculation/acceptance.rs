@@ -36,7 +36,8 @@ pub(super) struct Rate {
 
 impl Rate {
     pub fn observe(&mut self, is_right: bool, shared: &mut SharedRate) {
-        let (right, keep) = (f32::from(u8::from(is_right)), 1.0 - 1.0 / OWN_MEMORY);
+        let right = f32::from(u8::from(is_right));
+        let keep = 1.0 - 1.0 / OWN_MEMORY;
         *self = Self { right: self.right * keep + right, all: self.all * keep + 1.0 };
         shared.observations = SHARED_MEMORY.min(shared.observations + 1.0);
         shared.rate += (right - shared.rate) / shared.observations;
@@ -66,7 +67,8 @@ impl Outlook {
     /// Returns the lowest chance that it took.
     pub fn add_rows(&mut self, chances: &mut [f64], most: usize) -> Option<f64> {
         chances.sort_unstable_by(|a, b| b.total_cmp(a));
-        let (mut with, mut lowest) = (*self, None);
+        let mut with = *self;
+        let mut lowest = None;
         for &chance in chances.iter().take(most) {
             if !with.gains(chance, self.row_ns, 1.0) {
                 break;

@@ -57,7 +57,9 @@ impl FixedCosts {
 
 /// Roughly the number of weights that one token reads in `layers` and the LM head, and how many of them belong to routed experts.
 fn active_weights(model: &ModelConfig, layers: Range<usize>) -> (f64, f64) {
-    let (mut dense, mut routed, hidden) = (model.vocab, 0, model.layer_hidden(layers.start));
+    let mut dense = model.vocab;
+    let mut routed = 0;
+    let hidden = model.layer_hidden(layers.start);
     for layer in layers {
         // The mixer is taken to have four square projections.
         dense += 4 * hidden + 3 * model.experts(layer).map_or(model.dense_ffn(layer), |mixture| mixture.shared);

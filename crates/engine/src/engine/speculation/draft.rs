@@ -54,7 +54,8 @@ impl<D: Device> DraftModel<D> {
 
     /// Gives each sequence a slot with its current tokens, and returns the slots.
     fn assign(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> Vec<usize> {
-        let (vocab, context) = (self.model.config().vocab as u32, self.context);
+        let vocab = self.model.config().vocab as u32;
+        let context = self.context;
         let assign = |&(seq, tokens): &(SeqId, &SequenceTokens)| {
             let is_free = |slot: &Slot| sequences.iter().all(|(other, _)| slot.seq != Some(*other));
             let own = self.slots.iter().position(|slot| slot.seq == Some(seq));
@@ -79,10 +80,16 @@ impl<D: Device> DraftModel<D> {
     /// Computes these tokens of these slots. With `samples`, appends the likeliest next token to each.
     fn step(&mut self, parts: &[(usize, Range<usize>)], samples: bool) -> Result<()> {
         let size = self.pool.shape().block_tokens as usize;
-        let (mut tokens, mut slots, mut seqs, mut runs, mut last_rows) = (vec![], vec![], vec![], vec![], vec![]);
+        let mut tokens = vec![];
+        let mut slots = vec![];
+        let mut seqs = vec![];
+        let mut runs = vec![];
+        let mut last_rows = vec![];
         for (index, rows) in parts {
             let block = |position: usize| (index * self.context.div_ceil(size) + position / size) as u32;
-            let (row, run, position) = (tokens.len() as u32, runs.len() as u32, rows.start as u32);
+            let row = tokens.len() as u32;
+            let run = runs.len() as u32;
+            let position = rows.start as u32;
             tokens.extend_from_slice(&self.slots[*index].tokens[rows.clone()]);
             slots.extend(rows.clone().map(|at| RowSlot {
                 position: at as u32,
@@ -96,8 +103,12 @@ impl<D: Device> DraftModel<D> {
             last_rows.extend(samples.then_some(tokens.len() as u32 - 1));
             self.slots[*index].computed = rows.end;
         }
-        let (decoding, logit_rows) = (if samples { tokens.len() as u32 } else { 0 }, &last_rows);
-        let (tokens, slots, seqs, runs) = (&tokens, &slots, &seqs, &runs);
+        let decoding = if samples { tokens.len() as u32 } else { 0 };
+        let logit_rows = &last_rows;
+        let tokens = &tokens;
+        let slots = &slots;
+        let seqs = &seqs;
+        let runs = &runs;
         let step = StepInput {
             tokens,
             slots,
@@ -120,8 +131,10 @@ impl<D: Device> DraftModel<D> {
 
     /// Waits for the step. Logits that are not finite give token 0, which verification then rejects.
     fn sample_greedily(&mut self, rows: usize) -> Result<Vec<u32>> {
-        let (Self { model, device, .. }, params) = (self, SamplingParams { temperature: 0.0, ..Default::default() });
-        let (sampler, vocab) = (Sampler::new(&params, &[], 0), model.config().vocab);
+        let Self { model, device, .. } = self;
+        let params = SamplingParams { temperature: 0.0, ..Default::default() };
+        let sampler = Sampler::new(&params, &[], 0);
+        let vocab = model.config().vocab;
         let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| sampler.device_params(row, vocab)).collect();
         if rows > 0 && model.sample(device, &requests)? {
             let mut sampled = Vec::new();
@@ -136,7 +149,8 @@ impl<D: Device> DraftModel<D> {
 
 impl<D: Device> Drafter for DraftModel<D> {
     fn catch_up(&mut self, sequences: &[(SeqId, &SequenceTokens)]) -> Result<Vec<bool>> {
-        let (slots, mut budget) = (self.assign(sequences), self.model.max_rows());
+        let slots = self.assign(sequences);
+        let mut budget = self.model.max_rows();
         // The first step of a draft computes a few tokens anyway.
         let few = (budget / DRAFT_SEQUENCES).min(2);
         let is_ready = |slot: &Slot| slot.tokens.len() - slot.computed <= few;
@@ -154,7 +168,8 @@ impl<D: Device> Drafter for DraftModel<D> {
     }
 
     fn draft(&mut self, sequences: &[(SeqId, &SequenceTokens)], count: usize) -> Result<Vec<Vec<u32>>> {
-        let (slots, count) = (self.assign(sequences), count.min(self.context / 8));
+        let slots = self.assign(sequences);
+        let count = count.min(self.context / 8);
         for _ in 0..count {
             let rest = |&index: &usize| (index, self.slots[index].computed..self.slots[index].tokens.len());
             self.step(&slots.iter().map(rest).collect::<Vec<_>>(), true)?;

@@ -66,14 +66,16 @@ impl Lookup {
     }
 
     fn insert_next(&mut self, tokens: &SequenceTokens) {
-        let (index, end) = (tokens.prompt.ngrams(), self.end(tokens) + 1);
+        let index = tokens.prompt.ngrams();
+        let end = self.end(tokens) + 1;
         let Some(start) = end.checked_sub(NGRAM) else { return self.previous.push(NOWHERE) };
         let bucket = index.bucket((start..end).map(|at| tokens[at]));
         self.previous.push(self.newest.insert(bucket, end as u32).unwrap_or_else(|| index.newest(bucket)));
     }
 
     fn search(&mut self, tokens: &SequenceTokens) {
-        let (index, end) = (tokens.prompt.ngrams(), self.end(tokens));
+        let index = tokens.prompt.ngrams();
+        let end = self.end(tokens);
         let mut next = end;
         for _ in 0..CANDIDATES {
             let known = self.found.map_or(NGRAM - 1, |found| found.length);
@@ -120,7 +122,8 @@ mod tests {
     #[test]
     fn a_copy_is_followed_again_three_tokens_after_an_edit() {
         let tokens: Vec<u32> = (0..50).chain(0..20).chain([99]).chain(21..50).collect();
-        let (tokens, mut verdicts) = (sequence(&tokens, 50), Vec::new());
+        let tokens = sequence(&tokens, 50);
+        let mut verdicts = Vec::new();
         Lookup::new(&tokens, 50).extend(&tokens, tokens.len(), |_, is_right| verdicts.push(is_right));
         assert_eq!(verdicts, [&[true; 17][..], &[false], &[true; 26]].concat());
     }

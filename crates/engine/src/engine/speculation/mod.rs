@@ -241,7 +241,9 @@ impl Speculation {
         let spare_rows = self.max_logits.saturating_sub(admitted);
         let lowest =
             if self.config.always { 0.0 } else { outlook.add_rows(&mut chances, spare_rows).unwrap_or(f64::INFINITY) };
-        let (mut proposals, mut to_draft, mut rates) = (Vec::new(), Vec::new(), Vec::new());
+        let mut proposals = Vec::new();
+        let mut to_draft = Vec::new();
+        let mut rates = Vec::new();
         for ((seq, tokens), rows) in looked_up {
             let worthwhile = rows.iter().take_while(|(_, chance)| *chance >= lowest);
             let proposal: Vec<_> = worthwhile.map(|(token, _)| *token).collect();
@@ -275,7 +277,8 @@ impl Speculation {
             return None;
         }
         (context.is_drafted, context.length) = (false, tokens.len());
-        let (Context { lookup, matches, .. }, shared) = (context, &mut self.match_rates);
+        let Context { lookup, matches, .. } = context;
+        let shared = &mut self.match_rates;
         lookup.extend(tokens, known, |length, is_right| {
             matches[bucket(length)].observe(is_right, &mut shared[bucket(length)])
         });
@@ -343,14 +346,16 @@ impl Speculation {
         fixed: Option<FixedCosts>,
     ) -> device::Result<Option<Drafted>> {
         let Some(Source::Model(drafter)) = &mut self.source else { return Ok(None) };
-        let (started, is_ready) = (Instant::now(), drafter.catch_up(sequences)?);
+        let started = Instant::now();
+        let is_ready = drafter.catch_up(sequences)?;
         self.probe_ns += started.elapsed().as_nanos() as f64;
         let ready: Vec<_> =
             sequences.iter().zip(is_ready).filter_map(|(it, is_ready)| is_ready.then_some(*it)).collect();
         if ready.is_empty() {
             return Ok(None);
         }
-        let (started, drafts) = (Instant::now(), drafter.draft(&ready, count)?);
+        let started = Instant::now();
+        let drafts = drafter.draft(&ready, count)?;
         let time = started.elapsed() / count as u32;
         self.observe_draft_time(time);
         let measured = std::mem::take(&mut self.probe_ns) + time.as_nanos() as f64;

@@ -48,7 +48,8 @@ fn a_draft_model_that_does_not_pay_is_tried_less_often_the_longer_that_takes() {
 fn a_slow_devices_head_drafts_until_steps_have_been_timed_unless_it_is_wrong() {
     for (accepted, expected) in [(1, 32..33), (0, 1..8)] {
         let config = SpeculationConfig { tokens: 1, ..SpeculationConfig::default() };
-        let (mut speculation, text) = (Speculation::new(config, Some(Source::Head), 8, 8), Vec::from_iter(0..100));
+        let mut speculation = Speculation::new(config, Some(Source::Head), 8, 8);
+        let text = Vec::from_iter(0..100);
         let drafts = |length: &usize| {
             let is_drafted =
                 !speculation.proposals(&[(1, &sequence(&text[..2 * length]))], 1, None).unwrap().is_empty();
@@ -81,7 +82,8 @@ fn decode(
     model: PerfModel,
     overlaps: bool,
 ) -> Vec<Vec<u32>> {
-    let (mut length, mut steps) = (10, Vec::<Vec<u32>>::new());
+    let mut length = 10;
+    let mut steps = Vec::<Vec<u32>>::new();
     while length < text.len() {
         let mut tokens = text[..length].to_vec();
         if overlaps && steps.last().is_none_or(Vec::is_empty) {
@@ -142,7 +144,8 @@ fn a_long_context_makes_a_proposed_token_cheaper_unless_it_fills_a_tile_of_atten
 fn fixed_costs_grow_with_routed_experts_and_with_the_draft_model() {
     let [dense, small, moe] = ["llama-3-8b", "llama-3.2-1b", "qwen3-30b-a3b"]
         .map(|name| hf::parse(&synth::shape(name).unwrap(), None).unwrap().model);
-    let (with_small, with_itself) = (FixedCosts::new(&dense, Some(&small)), FixedCosts::new(&dense, Some(&dense)));
+    let with_small = FixedCosts::new(&dense, Some(&small));
+    let with_itself = FixedCosts::new(&dense, Some(&dense));
     assert!(with_small.draft < 0.3 && with_itself.draft > 1.0, "{with_small:?} {with_itself:?}");
     let moe = FixedCosts::new(&moe, None);
     assert!(with_small.row < 0.1 && (0.3..0.8).contains(&moe.row), "{with_small:?} {moe:?}");

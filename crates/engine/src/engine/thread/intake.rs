@@ -205,7 +205,8 @@ impl<B: Backend> Engine<B> {
     pub(super) fn on_ring_message(&mut self, mut message: Message) {
         // The scheduler declines an invitation whose prompt is incomplete.
         let model = self.worker.backend.own().model.config();
-        let (vocab, input_vocab) = (model.vocab, model.input_vocab());
+        let vocab = model.vocab;
+        let input_vocab = model.input_vocab();
         let is_unknown = |token: &u32| *token as usize >= input_vocab;
         let is_draining = self.worker.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
@@ -276,7 +277,8 @@ impl<B: Backend> Engine<B> {
         // A pause that waits must still let these finish.
         let passing =
             intake.held.iter().take_while(|(seq, _)| intake.paused_from.is_some_and(|from| *seq < from)).count();
-        let (is_waiting, passing) = (intake.paused_from.is_some_and(|from| from > 0), scheduled.len() + passing);
+        let is_waiting = intake.paused_from.is_some_and(|from| from > 0);
+        let passing = scheduled.len() + passing;
         scheduled.iter().for_each(|seq| self.steps.detach(*seq));
         self.steps.release_detached();
         // Replies to the old ids may still arrive.

@@ -21,7 +21,8 @@ impl<B: Backend> Engine<B> {
     /// Returns false if the engine may wait. The iteration has had a step if `has_advanced`.
     pub(super) fn advance_images(&mut self, has_advanced: bool) -> bool {
         let Worker { images: Some(images), clients, .. } = &mut self.worker else { return false };
-        let (iteration, config) = (&mut self.steps.iteration, &self.config);
+        let iteration = &mut self.steps.iteration;
+        let config = &self.config;
         let has_news = images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));
         let result = match images.poll() {
             Ok(false) => return has_news,
@@ -63,7 +64,8 @@ impl<B: Backend> Engine<B> {
         let (Worker { images: Some(images), clients, .. }, false) = (&mut self.worker, self.stopped) else {
             return Ok(());
         };
-        let (iteration, config) = (&mut self.steps.iteration, &self.config);
+        let iteration = &mut self.steps.iteration;
+        let config = &self.config;
         images.encode(turn)?;
         iteration.scheduler.handle(Event::EncodedImages);
         images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));

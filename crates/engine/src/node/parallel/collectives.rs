@@ -31,7 +31,8 @@ impl RankDevice for CpuDevice {
 
 impl RankDevice for CudaDevice {
     fn collectives(&mut self, group: &Group, share: &Share, limit: Option<Duration>) -> Result<Own<Self>, StartError> {
-        let (layout, handle) = ((group.layout, share.token_part().count as usize), NcclHandle::default());
+        let layout = (group.layout, share.token_part().count as usize);
+        let handle = NcclHandle::default();
         if group.members.iter().any(|member| member.host_id != group.members[0].host_id) {
             group.watch().allow_for_unseen_interruptions();
         }

@@ -66,9 +66,10 @@ pub(super) fn load<D: RankDevice>(
 ) -> Result<LoadedShare<D>, StartError> {
     let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
     let partition = partition.divide(&*model.weights, model.division())?;
-    let (share, local_groups) =
-        (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
-    let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
+    let share = partition.share(group.index);
+    let local_groups = partition.local_groups(model.block_tokens, model.kv_dtype);
+    let weight_bytes = share.weight_bytes(&*model.weights);
+    let memory = group.members[group.index].memory;
     let on_device = share.device_bytes(&*model.weights, model.device != DeviceName::Cpu);
     if on_device > memory && model.memory.host_experts == 0 {
         return Err(too_large(format!("its share of the weights has {}", gib(on_device)), model, memory));
@@ -76,7 +77,8 @@ pub(super) fn load<D: RankDevice>(
     let is_neighbor = |rank: &usize| group.members[*rank].host_id == group.members[group.index].host_id;
     model.check_host_memory((0..group.members.len()).filter(is_neighbor).map(|rank| partition.share(rank)))?;
     let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
-    let (token_parts, most) = (share.token_part().count as usize, KvShape::MAX_BLOCK_TOKENS as usize);
+    let token_parts = share.token_part().count as usize;
+    let most = KvShape::MAX_BLOCK_TOKENS as usize;
     if model.block_tokens * token_parts > most {
         let problem = format!(
             "--block-tokens above {} with {token_parts} ranks that divide a block's tokens",
@@ -142,7 +144,8 @@ fn pool_layers(partition: &Partition, model: &ModelParts) -> Option<Vec<Range<u3
     let shapes: Vec<_> = (0..layout.pipeline).map(shape).collect();
     let before = |stage: usize| shapes[..stage].iter().map(|shape| shape.layers).sum::<u32>();
     let layers = |index| {
-        let (first, stage) = (layout.tensor_rank(index) as u32 * before(layout.pipeline), layout.stage(index));
+        let first = layout.tensor_rank(index) as u32 * before(layout.pipeline);
+        let stage = layout.stage(index);
         first + before(stage)..first + before(stage + 1)
     };
     partition.has_whole_blocks().then(|| (0..layout.ranks()).map(layers).collect())

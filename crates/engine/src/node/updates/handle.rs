@@ -71,7 +71,8 @@ impl Updates {
 
     /// Waits while the adapter is being fetched. The error says why this instance cannot serve it.
     pub async fn adapter(&self, name: &str) -> Option<anyhow::Result<Arc<Adapter>>> {
-        let (key, mut snapshots) = (Key::Adapter(name.into()), self.snapshots.clone());
+        let key = Key::Adapter(name.into());
+        let mut snapshots = self.snapshots.clone();
         let snapshot = snapshots.wait_for(|it| it.pending.get(&key) != Some(&None)).await.ok()?;
         let adapter = snapshot.adapters.get(&snapshot.state.get(&key).target().value.adapter()?).cloned();
         Some(
@@ -106,7 +107,8 @@ impl Updates {
 
     /// Resolves once the instance has applied all of the state that it knows.
     pub async fn applied(&self) {
-        let (mut snapshots, mut logged) = (self.snapshots.clone(), None);
+        let mut snapshots = self.snapshots.clone();
+        let mut logged = None;
         let is_done = |snapshot: &Snapshot| {
             if let Some(cause) =
                 snapshot.failure().filter(|cause| logged.replace(cause.clone()).as_ref() != Some(cause))
@@ -131,7 +133,8 @@ impl Updates {
     pub fn load_adapter(&self, name: &str, replaces: bool, locate: impl FnOnce() -> Result<PathBuf>) -> Result<()> {
         Self::check_adapter_name(name)?;
         let key = Key::Adapter(name.into());
-        let (known, path) = (self.known(&key), locate()?);
+        let known = self.known(&key);
+        let path = locate()?;
         let adapter = self.read_adapter(&path, self.config.root.clone())?;
         let value = entry_of(&adapter, path.display().to_string());
         self.propose(Change { key, value, replaces: known, must_be_new: !replaces }, Some(adapter)).map(drop)
@@ -141,7 +144,8 @@ impl Updates {
     /// They are read again, because a trainer may have saved and loaded a newer adapter while this instance started.
     pub fn replace_stale_adapters(&self) -> Result<()> {
         for (name, path, own) in self.initial.iter() {
-            let (key, known) = (Key::Adapter(name.clone()), self.known(&Key::Adapter(name.clone())));
+            let key = Key::Adapter(name.clone());
+            let known = self.known(&Key::Adapter(name.clone()));
             let Value::Adapter { id, path: served, .. } = &known.target().value else { continue };
             // A name on the Hub is no path.
             if id == own || served != path || !Path::new(path).exists() {
@@ -176,7 +180,8 @@ impl Updates {
     /// their version, which is the number of updates unless it is given.
     pub fn update_weights(&self, path: Option<&Path>, version: Option<&str>) -> Result<String> {
         version.map_or(Ok(()), Self::check_version)?;
-        let (key, replaces) = (Key::Weights, self.known(&Key::Weights));
+        let key = Key::Weights;
+        let replaces = self.known(&Key::Weights);
         let current = match &replaces.confirmed.value {
             Value::Weights { path, .. } => Path::new(path),
             _ => &self.config.checkpoint.as_ref().expect("the node takes weights").path,

@@ -37,7 +37,8 @@ pub(super) fn prepare(
     node: &NodeConfig,
     hash: Hash,
 ) -> Result<Option<(Start, Intake)>, StartError> {
-    let (slots, reloader) = (parts.adapter_limits().map_or(0, |it| it.slots), reloader(parts, node, hash));
+    let slots = parts.adapter_limits().map_or(0, |it| it.slots);
+    let reloader = reloader(parts, node, hash);
     let Some(config) = parts.updates.take() else { return Ok(None) };
     let fit = reloader.as_ref().map(|it| it.fit.clone());
     // Weights that can be replaced do not identify a model: a node may restart on any of its checkpoints.

@@ -35,7 +35,8 @@ impl Tasks {
         task: impl FnOnce(&Self) -> Result<T> + Send + 'static,
         report: impl Fn(Result<T>) -> Option<Command> + Clone + Send + 'static,
     ) {
-        let (tasks, report_failure) = (self.clone(), report.clone());
+        let tasks = self.clone();
+        let report_failure = report.clone();
         let run = move || {
             if let Some(command) = report(task(&tasks)) {
                 tasks.inbox.send(command);
@@ -74,7 +75,8 @@ impl Tasks {
         }
         let mut cause = "no other instance has it".to_string();
         for holder in holders {
-            let (id, (sender, reply)) = (rand::random(), channel());
+            let id = rand::random();
+            let (sender, reply) = channel();
             self.inbox.send(Command::Ask(holder, id, wanted, sender));
             let bytes = match reply.recv().unwrap_or(Err(Error::PeerGone)) {
                 Err(Error::Oversized { .. }) => {

@@ -64,7 +64,9 @@ mod tests {
 
     #[test]
     fn calls_need_the_key_and_a_reply_belongs_to_its_call() {
-        let (codec, other, request) = (Codec([1; 32]), Codec([2; 32]), UpdateQuery::Adapter(AdapterId([0; 32])));
+        let codec = Codec([1; 32]);
+        let other = Codec([2; 32]);
+        let request = UpdateQuery::Adapter(AdapterId([0; 32]));
         let call = codec.seal_call(&Envelope { id: [3; 16], from: InstanceId(1), to: InstanceId(2), request });
         assert!(codec.open_call(&call).is_ok() && other.open_call(&call).is_err());
         let reply = codec.seal_reply([3; 16], &[7; 300]);

@@ -92,15 +92,18 @@ impl Start {
         store: AdapterStore,
         node: &NodeConfig,
     ) -> Self {
-        let (snapshots, kept) = (watch::Sender::default(), node.kept_adapters.clone());
+        let snapshots = watch::Sender::default();
+        let kept = node.kept_adapters.clone();
         Self { group, snapshots, config, transport, codec, fit, hash, store, kept }
     }
 
     /// Starts the thread.
     pub fn finish(self, node: &mut Instance, engine: SyncSender<engine::Command>) -> std::io::Result<Updates> {
         let Self { group, snapshots, mut config, transport, codec, fit, hash, store, kept } = self;
-        let (messenger, (sender, commands)) = (Messenger::new(transport, MAX_CALL_BYTES), channel());
-        let (inbox, initial) = (Inbox(sender, messenger.waker()), std::mem::take(&mut config.initial_adapters));
+        let messenger = Messenger::new(transport, MAX_CALL_BYTES);
+        let (sender, commands) = channel();
+        let inbox = Inbox(sender, messenger.waker());
+        let initial = std::mem::take(&mut config.initial_adapters);
         let path = config.checkpoint.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
         let targets = config.adapters.as_ref().map(|reader| reader.targets().clone());
         let updates = Updates {
@@ -310,7 +313,8 @@ impl Worker {
     fn execute(&mut self) {
         let mut results = Vec::new();
         while let Some(output) = self.replica.poll_action() {
-            let (tasks, inbox) = (&self.tasks, self.tasks.inbox.clone());
+            let tasks = &self.tasks;
+            let inbox = self.tasks.inbox.clone();
             match output {
                 UpdateAction::Call(to, call) => {
                     let id = rand::random();
@@ -371,7 +375,8 @@ impl Worker {
             }
             (snapshot.serving, snapshot.pending) = (Some(replica.serving().clone()), replica.pending());
             snapshot.has_joined = replica.has_joined();
-            let (known, weights) = (replica.digest(), replica.weights().as_ref().map(short_hash));
+            let known = replica.digest();
+            let weights = replica.weights().as_ref().map(short_hash);
             snapshot.row = UpdateRow { known, is_applied: snapshot.pending.is_empty(), weights };
         });
     }

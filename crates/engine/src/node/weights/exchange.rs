@@ -151,7 +151,8 @@ impl Exchange {
                 Command::Stored(id, outcome) => self.complete(id, outcome),
                 Command::Loaded => {
                     self.idle_since = Some(Instant::now());
-                    let (from_storage, from_peers) = (self.stored_bytes, self.received_bytes);
+                    let from_storage = self.stored_bytes;
+                    let from_peers = self.received_bytes;
                     tracing::info!(from_storage, from_peers, "read the weights together with the job's other ranks");
                 }
             }
@@ -227,7 +228,8 @@ impl Exchange {
     }
 
     fn request(&mut self, index: usize, id: ChunkId) -> distkv_fabric::Result<()> {
-        let (peer, loader) = (&mut self.peers[index], &self.all[index]);
+        let peer = &mut self.peers[index];
+        let loader = &self.all[index];
         if peer.requested.contains_key(&id) {
             return Ok(());
         }
@@ -242,8 +244,9 @@ impl Exchange {
     }
 
     fn read_storage(&mut self, id: ChunkId) {
-        let (file, results, waker) =
-            (self.files[id.file as usize].clone(), self.commands.0.clone(), self.messenger.waker());
+        let file = self.files[id.file as usize].clone();
+        let results = self.commands.0.clone();
+        let waker = self.messenger.waker();
         self.stored_bytes += u64::from(id.len);
         self.readers.spawn_fifo(move || {
             let mut bytes = vec![0; id.len as usize + TRAILER_BYTES];

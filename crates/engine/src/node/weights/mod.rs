@@ -73,7 +73,8 @@ impl Loaders {
     }
 
     fn start(self, files: Vec<Arc<StoredFile>>, timeouts: Timeouts) -> std::io::Result<SharedChunks> {
-        let (waker, identity) = (self.transport.waker(), identity(&files)?);
+        let waker = self.transport.waker();
+        let identity = identity(&files)?;
         let (exchange, commands) = Exchange::new(self, files.clone(), identity, timeouts)?;
         std::thread::Builder::new().name("weights".into()).spawn(move || exchange.run())?;
         Ok(SharedChunks { files, commands, waker })
@@ -85,7 +86,8 @@ impl Loaders {
 fn identity(files: &[Arc<StoredFile>]) -> std::io::Result<[u8; 32]> {
     let mut hasher = blake3::Hasher::new_derive_key("distkv weight exchange v2");
     for file in files {
-        let (metadata, name) = (file.file().metadata()?, Path::new(file.name()).file_name().unwrap_or_default());
+        let metadata = file.file().metadata()?;
+        let name = Path::new(file.name()).file_name().unwrap_or_default();
         hasher
             .update(format!("{name:?} {} {}.{}\n", metadata.len(), metadata.mtime(), metadata.mtime_nsec()).as_bytes());
     }
@@ -109,7 +111,8 @@ struct SharedChunks {
 impl ChunkSource for SharedChunks {
     fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), Problem> {
         let index = self.files.iter().position(|known| Arc::ptr_eq(known, file)).expect("a file of the model");
-        let (id, (reply, replies)) = (ChunkId { file: index as u32, offset, len: to.len() as u32 }, sync_channel(1));
+        let id = ChunkId { file: index as u32, offset, len: to.len() as u32 };
+        let (reply, replies) = sync_channel(1);
         let _ = self.commands.send(Command::Read(id, reply));
         self.waker.wake();
         match replies.recv() {

@@ -42,7 +42,8 @@ impl Job {
         let transports: Vec<_> = hosts.iter().map(|_| tcp()).collect();
         let loader =
             |rank: usize| Loader { rank: rank as u32, host_id: hosts[rank], address: transports[rank].address().0 };
-        let (all, dirs) = ((0..hosts.len()).map(loader).collect(), hosts.iter().map(|_| tempfile::tempdir().unwrap()));
+        let all = (0..hosts.len()).map(loader).collect();
+        let dirs = hosts.iter().map(|_| tempfile::tempdir().unwrap());
         Self { dirs: dirs.collect(), all, transports: transports.into_iter().map(Some).collect() }
     }
 
@@ -73,7 +74,8 @@ impl Job {
     fn start_logged(&mut self, rank: usize) -> (SharedChunks, JoinHandle<String>) {
         let transports = self.transports[rank].take().into_iter().collect();
         let loaders = Loaders::new(transports, self.all.clone(), rank as u32).unwrap();
-        let (files, waker) = (vec![self.file(rank, SystemTime::UNIX_EPOCH)], loaders.transport.waker());
+        let files = vec![self.file(rank, SystemTime::UNIX_EPOCH)];
+        let waker = loaders.transport.waker();
         let (exchange, commands) = Exchange::new(loaders, files.clone(), identity(&files).unwrap(), PATIENT).unwrap();
         let path = self.dirs[rank].path().join("log");
         let thread = std::thread::spawn(move || {
@@ -142,7 +144,8 @@ fn a_rank_that_ends_between_two_requests_is_reported_once_if_it_is_still_needed(
 
 #[test]
 fn a_rank_that_does_not_reply_is_left_out() {
-    let (mut job, lag) = (Job::new(&[1, 2]), Duration::from_millis(50));
+    let mut job = Job::new(&[1, 2]);
+    let lag = Duration::from_millis(50);
     let rank = job.start_with(0, SystemTime::UNIX_EPOCH, Timeouts { least_lag: lag, first_lag: lag, ..PATIENT });
     assert_eq!(distinct(&readers(&rank)), [0]);
 }
@@ -151,7 +154,9 @@ fn a_rank_that_does_not_reply_is_left_out() {
 fn a_chunk_with_a_wrong_checksum_or_size_is_not_used() {
     for (len, crc_error) in [(CHUNK, 1), (CHUNK + 1, 0)] {
         let mut job = Job::new(&[1, 2]);
-        let (rank, mut faulty, mut replies) = (job.start(0), Messenger::new(job.transports[1].take().unwrap(), 64), 0);
+        let rank = job.start(0);
+        let mut faulty = Messenger::new(job.transports[1].take().unwrap(), 64);
+        let mut replies = 0;
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| readers(&rank));
             while !reading.is_finished() {

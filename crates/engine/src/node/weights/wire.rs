@@ -23,7 +23,9 @@ impl ChunkId {
         let (file, rest) = bytes.split_first_chunk()?;
         let (offset, rest) = rest.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
-        let (file, offset, len) = (u32::from_le_bytes(*file), u64::from_le_bytes(*offset), u32::from_le_bytes(*len));
+        let file = u32::from_le_bytes(*file);
+        let offset = u64::from_le_bytes(*offset);
+        let len = u32::from_le_bytes(*len);
         let is_valid = (1..=CHUNK_BYTES).contains(&(len as usize)) && offset.checked_add(len.into()).is_some();
         is_valid.then_some((Self { file, offset, len }, rest))
     }

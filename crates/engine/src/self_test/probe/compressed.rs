@@ -37,7 +37,8 @@ impl<D: Probed> CompressedKernels for Probe<D> {
     fn store_entries(&mut self, layer: &EntryLayer, pool: &KvPool, entries: &Self::Buffer) {
         self.attempt(|probe| {
             // The reference's pool is f32, so both runs store what the GPU's pool can hold.
-            let (mut values, dtype) = (probe.read(entries)?, probe.rules.kv);
+            let mut values = probe.read(entries)?;
+            let dtype = probe.rules.kv;
             values.iter_mut().for_each(|value| *value = decode(dtype, &encode(dtype, *value)));
             probe.device.write(&mut entries.lock(), &values)?;
             probe.device.store_entries(layer, pool, &entries.lock());

@@ -95,7 +95,8 @@ impl<D: Probed> NgramKernels for Probe<D> {
         self.attempt(|probe| {
             probe.check_and_force(Stage::Qkv, keys, keys.cols)?;
             probe.check_and_force(Stage::Qkv, value, value.cols)?;
-            let (keys, value) = (&*keys.lock(), &*value.lock());
+            let keys = &*keys.lock();
+            let value = &*value.lock();
             probe.device.gate_ngrams(
                 rows,
                 norms,

@@ -64,7 +64,8 @@ impl Catalog {
     }
 
     pub fn scan(&mut self) -> io::Result<()> {
-        let (shared, started) = (self.shared.clone(), Instant::now());
+        let shared = self.shared.clone();
+        let started = Instant::now();
         let version = Some(shared.directory.modified()?).filter(|&time| age(time) > TIMESTAMP_GRANULARITY);
         let listed = shared.directory.list()?;
         self.next_scan = Instant::now() + shared.tuning.scan_interval.max(20 * started.elapsed());
@@ -94,7 +95,8 @@ impl Catalog {
             // Its writer may have renamed it since the listing.
             return name.published().map_or(Ok(()), |pack| self.discover(pack));
         };
-        let (mut bytes, used) = (metadata.len(), metadata.modified()?);
+        let mut bytes = metadata.len();
+        let used = metadata.modified()?;
         match name {
             FileName::Partial { .. } if age(used) > ABANDONED_AFTER => return self.remove(name),
             FileName::Partial { bytes: reserved, .. } => bytes = reserved,

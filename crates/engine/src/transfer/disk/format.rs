@@ -85,7 +85,11 @@ impl Header {
             VERSION => {}
             other => return Err(FormatError::Version(other)),
         }
-        let (blocks, layers, kv_heads, head_dim, block_tokens) = (word()?, word()?, word()?, word()?, word()?);
+        let blocks = word()?;
+        let layers = word()?;
+        let kv_heads = word()?;
+        let head_dim = word()?;
+        let block_tokens = word()?;
         let dtype = match word()? {
             0 => KvDtype::Bf16,
             1 => KvDtype::F16,

@@ -233,7 +233,8 @@ impl DiskTier {
             shared.limit_bytes.store(config.limit_bytes.unwrap_or(available / 2), Relaxed);
             catalog.evict(None)
         }));
-        let ((commands, receiver), (alive, threads)) = (mpsc::channel(), mpsc::channel());
+        let (commands, receiver) = mpsc::channel();
+        let (alive, threads) = mpsc::channel();
         let tier = Arc::new(Self { shared, pools, commands, threads: Mutex::new(Some(threads)) });
         tier.spawn_threads(catalog, receiver, alive).map_err(|cause| DiskError::Io { path: config.dir, cause })?;
         let DiskStats { blocks, used_bytes, limit_bytes, .. } = tier.stats();
@@ -243,7 +244,8 @@ impl DiskTier {
 
     fn spawn_threads(&self, catalog: Catalog, commands: Receiver<Command>, alive: Sender<()>) -> io::Result<()> {
         let spawn = |name: &str, body: Box<dyn FnOnce(&Shared) + Send>| {
-            let (guard, alive) = (PanicGuard(self.shared.clone()), alive.clone());
+            let guard = PanicGuard(self.shared.clone());
+            let alive = alive.clone();
             let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
                 body(&guard.0);
                 drop((guard, alive));

@@ -179,7 +179,8 @@ fn read_chunk(
 ) -> io::Result<Vec<usize>> {
     let stride = format::stride(shape);
     staging.reserve(staging_bytes(shape))?;
-    let (mut wanted, mut verified): (Vec<usize>, _) = ((0..blocks.len()).collect(), Vec::new());
+    let mut wanted: Vec<usize> = (0..blocks.len()).collect();
+    let mut verified = Vec::new();
     // Each failure removes a location from the index, and the next round tries the block's other locations.
     while !wanted.is_empty() {
         let located: Vec<(usize, Location)> = {
@@ -192,7 +193,8 @@ fn read_chunk(
                 entry.insert(shared.directory.open_file(FileName::Pack(location.pack))?);
             }
         }
-        let (mut reads, mut transfers) = (Vec::new(), Vec::new());
+        let mut reads = Vec::new();
+        let mut transfers = Vec::new();
         for (slot, location) in located {
             if let Some((file, _)) = &files[&location.pack] {
                 reads.push((slot, location));

@@ -195,13 +195,16 @@ impl Staging {
 
     fn submit(&mut self, mut ring: IoUring, access: Access, transfers: &mut [Transfer<'_>]) -> io::Result<()> {
         let mut waiting: VecDeque<usize> = (0..transfers.len()).collect();
-        let (mut in_flight, mut outcome) = (0, Ok(()));
+        let mut in_flight = 0;
+        let mut outcome = Ok(());
         loop {
             while outcome.is_ok() && in_flight < QUEUE_DEPTH {
                 let Some(next) = waiting.pop_front() else { break };
                 let Transfer { file, file_offset, buffer_offset, len, done } = transfers[next];
-                let (file, offset) = (types::Fd(file.as_raw_fd()), file_offset + done as u64);
-                let (buffer, len) = (self.memory.as_ptr().wrapping_add(buffer_offset + done), (len - done) as u32);
+                let file = types::Fd(file.as_raw_fd());
+                let offset = file_offset + done as u64;
+                let buffer = self.memory.as_ptr().wrapping_add(buffer_offset + done);
+                let len = (len - done) as u32;
                 let entry = match access {
                     Access::Read => opcode::Read::new(file, buffer, len).offset(offset).build(),
                     Access::Write => opcode::Write::new(file, buffer, len).offset(offset).build(),
@@ -226,7 +229,8 @@ impl Staging {
             }
             for completion in ring.completion() {
                 in_flight -= 1;
-                let (index, result) = (completion.user_data() as usize, completion.result());
+                let index = completion.user_data() as usize;
+                let result = completion.result();
                 let result = usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result));
                 match transfers[index].advance(result) {
                     Ok(true) => waiting.push_back(index),

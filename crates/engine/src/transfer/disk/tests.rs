@@ -95,7 +95,8 @@ impl Rank {
 
     fn on(pool: KvPool, dir: &Path, limit: u64, tuning: Tuning) -> Self {
         let pool = Arc::new(pool);
-        let (config, pools) = (DiskConfig { dir: dir.into(), limit_bytes: Some(limit) }, vec![pool.clone()]);
+        let config = DiskConfig { dir: dir.into(), limit_bytes: Some(limit) };
+        let pools = vec![pool.clone()];
         Self { pool, tier: DiskTier::start_with(config, Arc::new(move || pools.clone()), tuning).unwrap() }
     }
 
@@ -112,7 +113,8 @@ impl Rank {
         self.tier.load(load, Box::new(move |loaded| sender.send(loaded).unwrap()));
         let Loaded { ticket, found } = receiver.recv_timeout(PATIENCE).unwrap();
         assert_eq!((ticket, found.len()), (7, names.len()));
-        let (copy, mut kv) = (Memory::new(SHAPE.block_bytes()).unwrap(), vec![0; SHAPE.block_bytes()]);
+        let copy = Memory::new(SHAPE.block_bytes()).unwrap();
+        let mut kv = vec![0; SHAPE.block_bytes()];
         for (&(name, block), &found) in blocks.iter().zip(&found) {
             for layer in 0..SHAPE.layers as usize {
                 self.pool.copy_layer_to(layer, block.index, &copy, layer * SHAPE.layer_bytes()).unwrap();
@@ -134,7 +136,8 @@ impl Rank {
 
 /// A directory with one pack of four blocks, the pack's path, and their names.
 fn one_pack() -> (tempfile::TempDir, PathBuf, Vec<BlockName>) {
-    let (dir, names) = (tempdir().unwrap(), names("model", 4));
+    let dir = tempdir().unwrap();
+    let names = names("model", 4);
     Rank::new(dir.path()).store(&names);
     let [pack] = files(dir.path()).try_into().unwrap();
     (dir, pack, names)
@@ -142,7 +145,8 @@ fn one_pack() -> (tempfile::TempDir, PathBuf, Vec<BlockName>) {
 
 /// A fault that blocks transfers of one kind. The receiver reports each; dropping the sender lets all proceed.
 fn gate(blocked: Access) -> (Option<Fault>, Receiver<()>, Sender<()>) {
-    let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel());
+    let (entered, has_entered) = mpsc::channel();
+    let (release, released) = mpsc::channel();
     let released = Mutex::new(released);
     let fault = move |access| {
         if access == blocked {
@@ -157,7 +161,8 @@ fn gate(blocked: Access) -> (Option<Fault>, Receiver<()>, Sender<()>) {
 #[test]
 fn blocks_survive_a_restart_with_and_without_io_uring() {
     for io_uring in [true, false] {
-        let (dir, names) = (tempdir().unwrap(), names("model", 201));
+        let dir = tempdir().unwrap();
+        let names = names("model", 201);
         let first = Rank::with(dir.path(), 1 << 30, Tuning { io_uring, ..tuning() });
         first.store(&names[..200]);
         assert_eq!((files(dir.path()).len(), first.tier.stats().written_bytes), (1, 202 * PAGE));
@@ -170,7 +175,8 @@ fn blocks_survive_a_restart_with_and_without_io_uring() {
         names[..200].iter().for_each(|name| *segments.entry(name.segment).or_insert(0) += 1);
         assert_eq!(second.tier.take_changed_segments(), Vec::from_iter(segments));
         second.store(&names[..200]);
-        let (used_bytes, read_bytes) = (202 * PAGE, 200 * SHAPE.block_bytes() as u64);
+        let used_bytes = 202 * PAGE;
+        let read_bytes = 200 * SHAPE.block_bytes() as u64;
         let stats = DiskStats {
             enabled: true,
             used_bytes,
@@ -185,8 +191,11 @@ fn blocks_survive_a_restart_with_and_without_io_uring() {
 
 #[test]
 fn blocks_of_a_pool_that_appears_later_are_written_without_a_flush() {
-    let (dir, names, pools) = (tempdir().unwrap(), names("model", 3), Arc::new(Mutex::new(Vec::new())));
-    let (config, current) = (DiskConfig { dir: dir.path().into(), limit_bytes: None }, pools.clone());
+    let dir = tempdir().unwrap();
+    let names = names("model", 3);
+    let pools = Arc::new(Mutex::new(Vec::new()));
+    let config = DiskConfig { dir: dir.path().into(), limit_bytes: None };
+    let current = pools.clone();
     let tier = DiskTier::start(config, Arc::new(move || lock(&current).clone())).unwrap();
     let rank = Rank { pool: Arc::new(KvPool::new(SHAPE, 8).unwrap()), tier };
     assert_eq!(rank.load(&names), [false; 3]);
@@ -199,7 +208,8 @@ fn blocks_of_a_pool_that_appears_later_are_written_without_a_flush() {
 #[test]
 fn a_read_fills_the_given_blocks_of_a_buffer() {
     let (dir, _, names) = one_pack();
-    let (rank, buffer) = (Rank::new(dir.path()), Memory::new(ALIGN).unwrap());
+    let rank = Rank::new(dir.path());
+    let buffer = Memory::new(ALIGN).unwrap();
     let blocks = vec![(names[0], 2), (names[1], 1 << 20), (names[3], 0)];
     assert_eq!(rank.read(SHAPE, blocks, &buffer), [true, false, true]);
     for (name, offset) in [(names[0], 2000), (names[3], 0)] {
@@ -213,7 +223,8 @@ fn a_read_fills_the_given_blocks_of_a_buffer() {
 #[test]
 fn another_model_or_shape_misses() {
     let (dir, _, ours) = one_pack();
-    let (rank, theirs) = (Rank::new(dir.path()), names("fine-tune", 4));
+    let rank = Rank::new(dir.path());
+    let theirs = names("fine-tune", 4);
     assert_eq!(rank.load(&theirs), [false; 4]);
     let same_size = KvShape { dtype: KvDtype::F16, ..SHAPE };
     assert_eq!(rank.read(same_size, vec![(ours[0], 0)], &Memory::new(ALIGN).unwrap()), [false]);
@@ -281,7 +292,8 @@ fn truncated_and_deleted_packs_miss() {
 #[test]
 fn foreign_files_are_ignored_and_only_the_caches_own_are_deleted() {
     let (dir, pack, names) = one_pack();
-    let (inner, valid) = (dir.path().join(SUBDIRECTORY), dir.path().join(FileName::Pack(9).to_string()));
+    let inner = dir.path().join(SUBDIRECTORY);
+    let valid = dir.path().join(FileName::Pack(9).to_string());
     let path = |id| inner.join(FileName::Pack(id).to_string());
     fs::rename(&pack, &valid).unwrap();
     let mut future = fs::read(&valid).unwrap();
@@ -316,8 +328,10 @@ fn the_partial_file_of_a_killed_process_is_never_read_and_expires() {
 #[test]
 fn the_least_recently_used_packs_are_evicted() {
     // Four packs of one block each fit.
-    let (dir, names) = (tempdir().unwrap(), names("model", 6));
-    let (rank, other) = (Rank::with(dir.path(), 8 * PAGE, tuning()), Rank::new(dir.path()));
+    let dir = tempdir().unwrap();
+    let names = names("model", 6);
+    let rank = Rank::with(dir.path(), 8 * PAGE, tuning());
+    let other = Rank::new(dir.path());
     rank.store(&names[..4]);
     rank.store(&names[..1]);
     wait_until(|| other.tier.stats().blocks == 4);
@@ -333,7 +347,8 @@ fn the_least_recently_used_packs_are_evicted() {
 
 #[test]
 fn ranks_share_blocks_and_the_limit() {
-    let (dir, limit) = (tempdir().unwrap(), 64 * PAGE);
+    let dir = tempdir().unwrap();
+    let limit = 64 * PAGE;
     let ranks = [(); 3].map(|()| Rank::with(dir.path(), limit, tuning()));
     std::thread::scope(|scope| {
         for (i, rank) in ranks.iter().enumerate() {
@@ -369,7 +384,8 @@ fn a_scan_counts_each_pack_that_another_rank_publishes_meanwhile() {
 
 #[test]
 fn a_clear_deletes_written_and_pending_blocks_and_is_remembered() {
-    let (dir, names) = (tempdir().unwrap(), names("model", 6));
+    let dir = tempdir().unwrap();
+    let names = names("model", 6);
     let rank = Rank::new(dir.path());
     assert_eq!(rank.tier.cleared_at(), 0);
     rank.store(&names[..2]);
@@ -394,7 +410,9 @@ fn a_clear_deletes_written_and_pending_blocks_and_is_remembered() {
 
 #[test]
 fn a_clear_stops_the_writes_of_another_rank() {
-    let (dir, names, (fault, has_entered, release)) = (tempdir().unwrap(), names("model", 5), gate(Access::Write));
+    let dir = tempdir().unwrap();
+    let names = names("model", 5);
+    let (fault, has_entered, release) = gate(Access::Write);
     let writer = Rank::with(dir.path(), 16 * PAGE, Tuning { fault, ..tuning() });
     insert(&writer.pool, &names[..4]);
     has_entered.recv_timeout(PATIENCE).unwrap();
@@ -432,7 +450,8 @@ fn a_limit_below_one_block_turns_the_tier_off() {
 
 #[test]
 fn a_deleted_directory_is_created_again_with_the_same_checks() {
-    let (parent, [old, new]) = (tempdir().unwrap(), ["old", "new"].map(|model| names(model, 2)));
+    let parent = tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|model| names(model, 2));
     let dir = parent.path().join("kv");
     // Without periodic scans, the writer does not race with the deletions.
     let start = || Rank::with(&dir, 1 << 30, Tuning { scan_interval: 100 * PATIENCE, ..tuning() });
@@ -456,7 +475,8 @@ fn a_deleted_directory_is_created_again_with_the_same_checks() {
 
 #[test]
 fn a_load_from_a_hung_disk_completes_and_writes_nothing_afterwards() {
-    let ((dir, _, names), (fault, _, release)) = (one_pack(), gate(Access::Read));
+    let (dir, _, names) = one_pack();
+    let (fault, _, release) = gate(Access::Read);
     let rank = Rank::with(dir.path(), 1 << 30, Tuning { fault, read_timeout: Duration::from_millis(50), ..tuning() });
     assert_eq!((rank.load(&names), rank.tier.stats().enabled), (vec![false; 4], false));
     drop(release);
@@ -469,8 +489,10 @@ fn a_load_from_a_hung_disk_completes_and_writes_nothing_afterwards() {
 #[test]
 fn only_the_owner_has_access() {
     let root = tempdir().unwrap();
-    let (dir, link) = (root.path().join("new/cache"), root.path().join("link"));
-    let (inner, mode) = (dir.join(SUBDIRECTORY), |path: &Path| path.metadata().unwrap().mode() & 0o777);
+    let dir = root.path().join("new/cache");
+    let link = root.path().join("link");
+    let inner = dir.join(SUBDIRECTORY);
+    let mode = |path: &Path| path.metadata().unwrap().mode() & 0o777;
     Rank::new(&dir).store(&names("model", 1));
     assert_eq!([mode(&dir), mode(&inner), mode(&files(&dir)[0])], [0o700, 0o700, 0o600]);
     fs::set_permissions(&inner, Permissions::from_mode(0o777)).unwrap();
@@ -502,7 +524,8 @@ fn killing_a_writer_loses_no_finished_pack_and_leaves_no_torn_one() {
         let rank = Rank::new(dir.as_ref());
         return names("model", BLOCKS).chunks(8).for_each(|names| rank.store(names));
     }
-    let (dir, names) = (tempdir().unwrap(), names("model", BLOCKS));
+    let dir = tempdir().unwrap();
+    let names = names("model", BLOCKS);
     let observer = Rank::new(dir.path());
     for _ in 0..4 {
         let before = observer.tier.stats().blocks;
@@ -512,7 +535,8 @@ fn killing_a_writer_loses_no_finished_pack_and_leaves_no_torn_one() {
         writer.kill().unwrap();
         writer.wait().unwrap();
     }
-    let (seen, rank) = (observer.tier.stats().blocks, Rank::new(dir.path()));
+    let seen = observer.tier.stats().blocks;
+    let rank = Rank::new(dir.path());
     let DiskStats { blocks, corrupt_blocks, .. } = rank.tier.stats();
     assert!(blocks >= seen && corrupt_blocks == 0, "{blocks} of {seen} blocks, {corrupt_blocks} corrupt");
     names[..blocks as usize].chunks(256).for_each(|names| assert_eq!(rank.load(names), vec![true; names.len()]));
@@ -587,7 +611,9 @@ impl BlockCopier for MockCopier {
 
 #[test]
 fn a_device_block_that_is_evicted_during_its_copy_is_not_written() {
-    let (dir, names, (fault, has_entered, release)) = (tempdir().unwrap(), names("model", 4), gate(Access::Write));
+    let dir = tempdir().unwrap();
+    let names = names("model", 4);
+    let (fault, has_entered, release) = gate(Access::Write);
     let device = MockDevice { backing: KvPool::new(SHAPE, 3).unwrap(), before_copy: fault.unwrap() };
     let pool = KvPool::on_device(SHAPE, Arc::new(device));
     insert(&pool, &names[..3]);
@@ -603,7 +629,8 @@ fn a_device_block_that_is_evicted_during_its_copy_is_not_written() {
 #[test]
 fn the_sample_of_format_version_1_is_read() {
     let sample = include_bytes!("../../../../../tests/golden/disk_cache_v1.pack");
-    let (dir, names) = (tempdir().unwrap(), names("sample", 40));
+    let dir = tempdir().unwrap();
+    let names = names("sample", 40);
     let names = [names[0], names[5], names[39]];
     let header = Header::decode(sample).unwrap();
     assert_eq!((header.shape, header.cleared_at), (SHAPE, 1_700_000_000_000));

@@ -188,7 +188,8 @@ impl Writer {
         let pairs: Vec<_> = copies.iter().map(|&(_, block, slot)| (block.index, slot)).collect();
         self.staging.copy(Direction::OutOfPool, pool, &pairs)?;
         copies.retain(|&(_, block, _)| pool.table().is_unchanged(block));
-        let (shape, buffer) = (pool.shape(), self.staging.bytes());
+        let shape = pool.shape();
+        let buffer = self.staging.bytes();
         if let Some(batch) = &mut self.batch {
             for (name, _, slot) in copies {
                 let kv = &buffer[slot as usize * format::stride(shape)..][..shape.block_bytes()];
@@ -199,7 +200,8 @@ impl Writer {
     }
 
     fn new_batch(&mut self, shape: KvShape) -> io::Result<Batch> {
-        let (limit, stride) = (self.shared.limit_bytes.load(Relaxed), format::stride(&shape));
+        let limit = self.shared.limit_bytes.load(Relaxed);
+        let stride = format::stride(&shape);
         if !format::is_storable(&shape) || (Header::padded_len(1) + stride) as u64 > limit {
             return Err(io::Error::other(format!("an rBlock of {stride} bytes does not fit (the limit is {limit})")));
         }
@@ -220,8 +222,10 @@ impl Writer {
         }
         let entries = batch.blocks.iter().map(|&(entry, _)| entry).collect();
         let header = Header { cleared_at: self.cleared_at, shape: batch.shape, entries };
-        let (id, bytes) = (rand::random(), header.offset(batch.blocks.len()));
-        let (partial, pack) = (FileName::Partial { id, bytes }, FileName::Pack(id));
+        let id = rand::random();
+        let bytes = header.offset(batch.blocks.len());
+        let partial = FileName::Partial { id, bytes };
+        let pack = FileName::Pack(id);
         self.catalog.restore()?;
         let file = self.shared.directory.create(partial)?;
         // Another process may delete the partial file at any time, to clear or to evict.
@@ -248,8 +252,10 @@ impl Writer {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let (stride, header_len) = (format::stride(&batch.shape), Header::padded_len(batch.blocks.len()));
-        let (buffer, header_offset) = (self.staging.bytes(), batch.slots * stride);
+        let stride = format::stride(&batch.shape);
+        let header_len = Header::padded_len(batch.blocks.len());
+        let buffer = self.staging.bytes();
+        let header_offset = batch.slots * stride;
         let mut encoded = header.encode();
         encoded.resize(header_len, 0);
         buffer[header_offset..][..header_len].copy_from_slice(&encoded);

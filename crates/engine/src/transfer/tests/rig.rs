@@ -83,7 +83,8 @@ pub fn store(pool: &KvPool, names: &[BlockName]) {
 }
 
 fn assert_contents(pool: &KvPool, name: BlockName, block: BlockRef) {
-    let (shape, buffer) = (pool.shape(), Memory::new(pool.shape().block_bytes()).unwrap());
+    let shape = pool.shape();
+    let buffer = Memory::new(pool.shape().block_bytes()).unwrap();
     for layer in 0..shape.layers as usize {
         pool.copy_layer_to(layer, block.index, &buffer, layer * shape.layer_bytes()).unwrap();
     }
@@ -199,7 +200,8 @@ impl Node {
 
     /// Migrates the lent blocks, which should have the contents of `names`.
     pub fn migrate_home(&self, from: &Lent, names: &[BlockName]) -> Vec<bool> {
-        let (pool, (sender, done)) = (self.pools[0].clone(), mpsc::channel());
+        let pool = self.pools[0].clone();
+        let (sender, done) = mpsc::channel();
         let blocks: Vec<_> = names.iter().map(|&name| (name, pool.cache().allocate().unwrap())).collect();
         let to = Destination::Home(blocks.iter().map(|&(_, block)| block).collect());
         self.service.migrate(Move { from: from.clone(), to }, Box::new(move |found| sender.send(found).unwrap()));
@@ -255,8 +257,10 @@ impl Cluster {
     }
 
     pub fn node(&mut self, kinds: &[Kind], pools: &[Arc<KvPool>]) -> Node {
-        let (id, pools) = (self.member(&[]), pools.to_vec());
-        let (directory, shared_pools) = (Directory::new(id), pools.clone());
+        let id = self.member(&[]);
+        let pools = pools.to_vec();
+        let directory = Directory::new(id);
+        let shared_pools = pools.clone();
         self.directories.push(directory.clone());
         if let [main, host] = &pools[..] {
             main.pin(host.memory()).unwrap();
@@ -280,7 +284,8 @@ impl Cluster {
     }
 
     pub fn lender(&mut self, kind: Kind, pool: Arc<KvPool>) -> Node {
-        let (total, node) = (pool.blocks(), self.node(&[kind], &[pool]));
+        let total = pool.blocks();
+        let node = self.node(&[kind], &[pool]);
         self.change(node.id, |row| {
             row.profile.role = Role::Lender;
             row.tiers = vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap: total }];
@@ -371,7 +376,8 @@ impl Scripted {
     pub fn write(&mut self, peer: PeerId, get: &Get, bytes: &[u8]) {
         let memory = Memory::new(bytes.len()).unwrap();
         memory.write(0, bytes).unwrap();
-        let (local, len) = (self.transport.register(&memory, Access::LocalOnly).unwrap(), bytes.len() as u64);
+        let local = self.transport.register(&memory, Access::LocalOnly).unwrap();
+        let len = bytes.len() as u64;
         let write =
             Write { local, local_offset: 0, len, remote: &RemoteKey(get.key.clone()), remote_offset: 0, notify: None };
         self.transport.write(peer, write).unwrap();

@@ -57,9 +57,10 @@ impl<D: Device> Attention<D> {
         kind: AttentionKind,
         rope: usize,
     ) -> Result<Self, LoadError> {
-        let (config, at) = (loader.config, |param| Param::Layer(layer, param));
-        let (LayerAttention { heads, window, .. }, has_kv) =
-            (config.layer_attention(layer), layer < config.kv_layers());
+        let config = loader.config;
+        let at = |param| Param::Layer(layer, param);
+        let LayerAttention { heads, window, .. } = config.layer_attention(layer);
+        let has_kv = layer < config.kv_layers();
         let (row, parts) = if has_kv { (heads, 3) } else { (AttentionShape { kv_heads: 0, ..heads }, 1) };
         let projections = &[P::Q, P::K, P::V].map(at)[..parts];
         let (qkv, gate) = match kind.gated {
@@ -152,7 +153,8 @@ impl<D: Device> Attention<D> {
         self.append(pass, ranks, scratch);
         let [qkv] = scratch.get([self.qkv_slot]);
         pass.send(self.pooled, qkv);
-        let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
+        let _attention = range(c"attention");
+        let [o, lse] = kept.get(self.partial);
         if let Some(indexer) = &self.indexer {
             let [qkv, selection] = scratch.get([self.qkv_slot, indexer.selection]);
             return pass.device.sparse().attend_selected(&self.heads, self.kv, pass.pool, qkv, selection, o, lse);
@@ -174,7 +176,8 @@ impl<D: Device> Attention<D> {
         self.indexer.iter().for_each(|indexer| indexer.store(pass, self.rope, x, scratch));
         self.append(pass, ranks, scratch);
         if pass.device.appends_in_attention() {
-            let ([qkv], [o, lse]) = (scratch.get([self.qkv_slot]), kept.get(self.partial));
+            let [qkv] = scratch.get([self.qkv_slot]);
+            let [o, lse] = kept.get(self.partial);
             pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
         }
     }

@@ -32,7 +32,8 @@ impl<D: Device> PooledIndexer<D> {
         shape: IndexShape,
         [slots @ .., selection]: [Slot; 4],
     ) -> Result<Self, LoadError> {
-        let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
+        let at = |param| Param::Layer(layer, param);
+        let place = KeyPlace::new(loader, layer);
         loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         Ok(Self {
             shape,
@@ -54,7 +55,8 @@ impl<D: Device> PooledIndexer<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
-        let (layer, [_, k, _]) = (&self.place.layer(pass), scratch.get(self.slots));
+        let layer = &self.place.layer(pass);
+        let [_, k, _] = scratch.get(self.slots);
         pass.device.linear(x, pass.rows, &self.k, None, k);
         pass.device.sparse().append_pooled(
             &self.shape,
@@ -73,10 +75,13 @@ impl<D: Device> PooledIndexer<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
-        let (_indexer, layer, shape) = (range(c"indexer"), &self.place.layer(pass), &self.shape);
+        let _indexer = range(c"indexer");
+        let layer = &self.place.layer(pass);
+        let shape = &self.shape;
         self.store(pass, rope, x, scratch);
         let [q, groups, selection] = scratch.get([self.slots[0], self.slots[2], self.selection]);
-        let (device, NormWeights { weight, eps }) = (&mut *pass.device, &self.q_norm);
+        let device = &mut *pass.device;
+        let NormWeights { weight, eps } = &self.q_norm;
         device.linear(x, pass.rows, &self.q, None, q);
         // Without KV heads, this only normalizes and rotates.
         let heads = AttentionShape { heads: shape.heads, kv_heads: 0, head_dim: shape.dim, scale: 1.0, latent: None };

@@ -8,8 +8,11 @@ use crate::weights::LayerParam as P;
 
 impl MixerSpec for AttentionKind {
     fn tensor(&self, config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
-        let (heads, hidden) = (config.layer_attention(layer).heads, config.layer_hidden(layer));
-        let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
+        let heads = config.layer_attention(layer).heads;
+        let hidden = config.layer_hidden(layer);
+        let q = heads.q_width();
+        let kv = heads.kv_width();
+        let has_kv = layer < config.kv_layers();
         let bias = |name, len, axis| vector(name, len).columns(axis).when(|has| has.qkv_bias);
         let norm = |name, width, axis| match self.norm_spans_heads {
             true => vector(name, width).columns(axis).when(|has| has.qk_norm),

@@ -19,7 +19,8 @@ pub(crate) struct Slots {
 }
 
 pub(crate) fn declare(LayerBuffers { share, scratch, kept, .. }: &mut LayerBuffers<'_>, shape: Compressed) -> Slots {
-    let (heads, Compressed { query_rank, output_groups, output_rank, .. }) = (share.config.attention, shape);
+    let heads = share.config.attention;
+    let Compressed { query_rank, output_groups, output_rank, .. } = shape;
     let selection_width = share.config.index_shape().expect("every stage has an indexer").selection_width();
     Slots {
         inputs: [

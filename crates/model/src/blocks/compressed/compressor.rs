@@ -43,7 +43,8 @@ impl<D: Device> ProjectedCompressor<D> {
         state: StatePlace,
         slots: [Slot; 2],
     ) -> Result<Self, LoadError> {
-        let (bias, norm) = (loader.derived(bias, |rows| rows)?, loader.vector(&[norm])?);
+        let bias = loader.derived(bias, |rows| rows)?;
+        let norm = loader.vector(&[norm])?;
         Ok(Self {
             slots,
             projection: loader.matrix(&[values, gates])?,
@@ -60,7 +61,8 @@ impl<D: Device> ProjectedCompressor<D> {
         x: &D::Buffer,
         scratch: &'a mut Buffers<D>,
     ) -> &'a D::Buffer {
-        let (state, [projected, entries]) = (self.state.rows(pass), scratch.get(self.slots));
+        let state = self.state.rows(pass);
+        let [projected, entries] = scratch.get(self.slots);
         pass.device.linear(x, pass.rows, &self.projection, None, projected);
         pass.device.compressed().compress(&self.compressor, rope, state, pass.pool, projected, entries);
         entries
@@ -86,7 +88,8 @@ impl<D: Device> EntryIndexer<D> {
         state: StatePlace,
         [of_keys, slots]: [[Slot; 2]; 2],
     ) -> Result<Self, LoadError> {
-        let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
+        let at = |param| Param::Layer(layer, param);
+        let place = KeyPlace::new(loader, layer);
         loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         let params = [P::IndexK, P::IndexCompressorGates, P::IndexGateBias, P::IndexNorm];
         Ok(Self {
@@ -108,9 +111,13 @@ impl<D: Device> EntryIndexer<D> {
         scratch: &mut Buffers<D>,
         selection: Slot,
     ) {
-        let (_indexer, layer, shape) = (range(c"indexer"), &self.place.layer(pass), &self.shape);
+        let _indexer = range(c"indexer");
+        let layer = &self.place.layer(pass);
+        let shape = &self.shape;
         let keys = self.keys.run(pass, rope, x, scratch);
-        let (device, pool, rows) = (&mut *pass.device, pass.pool, pass.rows);
+        let device = &mut *pass.device;
+        let pool = pass.pool;
+        let rows = pass.rows;
         device.sparse().append_pooled(shape, Pooling::Compressed, layer, pool, keys);
         let [bottleneck, q, weights, selection] = scratch.get([bottleneck, self.slots[0], self.slots[1], selection]);
         device.linear(bottleneck, rows, &self.q, None, q);

@@ -87,8 +87,10 @@ impl<D: Device> CompressedAttention<D> {
         rope: usize,
     ) -> Result<Self, LoadError> {
         loader.device.find_compressed()?;
-        let (at, heads) = (|param| Param::Layer(layer, param), loader.config.attention);
-        let (first_row, state_rows) = (loader.groups.state_rows(layer).start, shape.state_rows());
+        let at = |param| Param::Layer(layer, param);
+        let heads = loader.config.attention;
+        let first_row = loader.groups.state_rows(layer).start;
+        let state_rows = shape.state_rows();
         let state = |part: usize| StatePlace {
             first_row: first_row + state_rows[..part].iter().sum::<usize>(),
             row_len: heads.head_dim,
@@ -160,7 +162,9 @@ impl<D: Device> CompressedAttention<D> {
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
-        let ([down, bottleneck, q, ..], rows, pool) = (scratch.get(self.inputs), pass.rows, pass.pool);
+        let [down, bottleneck, q, ..] = scratch.get(self.inputs);
+        let rows = pass.rows;
+        let pool = pass.pool;
         self.q_down.apply(pass.device, x, rows, None, down);
         pass.device.rms_norm(down, rows, self.q_down_norm.view(), bottleneck);
         self.q.apply(pass.device, bottleneck, rows, None, q);
@@ -174,8 +178,10 @@ impl<D: Device> CompressedAttention<D> {
         if let Some(indexer) = &self.indexer {
             indexer.select(pass, self.rope, (x, self.inputs[1]), scratch, self.inputs[4]);
         }
-        let ([.., q, key, selection], [o, lse]) = (scratch.get(self.inputs), kept.get(self.partial));
-        let (_attention, keeps_tokens) = (range(c"attention"), self.shape.history == History::Tokens);
+        let [.., q, key, selection] = scratch.get(self.inputs);
+        let [o, lse] = kept.get(self.partial);
+        let _attention = range(c"attention");
+        let keeps_tokens = self.shape.history == History::Tokens;
         if let Some(EntryPlace::Pooled { kv, member, ratio }) = self.entries {
             let slots = match keeps_tokens {
                 true => SelectedSlots::Recent(self.shape.window),
@@ -206,7 +212,8 @@ impl<D: Device> CompressedAttention<D> {
     pub(crate) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
         let [o, lse] = kept.get(self.partial);
         pass.merge(self.pooled, o, lse);
-        let (device, rows) = (&mut *pass.device, pass.rows);
+        let device = &mut *pass.device;
+        let rows = pass.rows;
         device.apply_sinks(rows, &self.sinks, lse, o);
         device.compressed().rotate_ends(self.rope, EndRotation::Backward, self.heads.head_dim, o);
         let [o, heads, bottleneck, all] =

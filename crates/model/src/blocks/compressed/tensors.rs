@@ -13,9 +13,12 @@ const SHORT_RATIO: usize = 10;
 
 impl MixerSpec for Compressed {
     fn tensor(&self, config: &ModelConfig, _: usize, param: P) -> Option<TensorSpec> {
-        let (hidden, heads, outputs) = (config.hidden, config.attention, self.output_groups * self.output_rank);
-        let (of_keys, of_index, query_rank) =
-            (self.compressor(heads.head_dim), self.index_compressor(), self.query_rank);
+        let hidden = config.hidden;
+        let heads = config.attention;
+        let outputs = self.output_groups * self.output_rank;
+        let of_keys = self.compressor(heads.head_dim);
+        let of_index = self.index_compressor();
+        let query_rank = self.query_rank;
         Some(match param {
             P::QDown | P::QDownNorm => bottleneck(param, query_rank, query_rank, hidden)?,
             P::Q => queries(heads.q_width(), query_rank).rows(Axis::QueryHeads),

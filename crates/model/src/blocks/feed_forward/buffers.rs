@@ -25,11 +25,12 @@ pub(crate) struct Slots {
 pub(crate) fn declare(plan: &mut LayerBuffers<'_>, layer: usize) -> Slots {
     let has_gate = plan.has(Param::Layer(layer, P::SharedGate));
     let LayerBuffers { share, scratch, kept, reduces_in_compute_dtype, .. } = plan;
-    let (config, mut slots) = (&share.config, Slots::default());
+    let config = &share.config;
+    let mut slots = Slots::default();
     let hidden = config.hidden;
     if let width @ 1.. = config.dense_ffn(layer) {
-        let (inputs, copies) =
-            (if config.extras.ungated.is_some() { 1 } else { 2 }, GATE_COPIES.min(1 << width.trailing_zeros()));
+        let inputs = if config.extras.ungated.is_some() { 1 } else { 2 };
+        let copies = GATE_COPIES.min(1 << width.trailing_zeros());
         slots.dense = Some([scratch.buffer("gate and up", inputs * width), scratch.buffer("activated", width)]);
         slots.output_gate = has_gate.then(|| (scratch.buffer("output gate", copies), copies));
     }

@@ -68,7 +68,8 @@ impl<D: Device> FeedForward<D> {
             }
             Self::Experts(moe) => {
                 if let Some(slot) = moe.sum {
-                    let ([sum], rows) = (kept.get([slot]), stream.rows);
+                    let [sum] = kept.get([slot]);
+                    let rows = stream.rows;
                     device.scale(sum, rows, 0.0);
                     moe.add(device, stream.normed, rows, scratch, sum);
                     device.copy(sum, rows, stream.normed);
@@ -196,7 +197,8 @@ fn dense_gating<D: Device>(loader: &mut Loader<'_, D>, layer: usize) -> Result<G
         Some(Ungated::Xielu) => {
             let params = [P::XieluPositive, P::XieluNegative, P::XieluBeta, P::XieluEps];
             let [positive, negative, beta, eps] = params.map(|param| loader.scalar(Param::Layer(layer, param)));
-            let (softplus, beta) = (|x: f32| x.max(0.0) + (-x.abs()).exp().ln_1p(), beta?);
+            let softplus = |x: f32| x.max(0.0) + (-x.abs()).exp().ln_1p();
+            let beta = beta?;
             Gating::Xielu { positive: softplus(positive?), negative: beta + softplus(negative?), beta, eps: eps? }
         }
     })
@@ -213,7 +215,8 @@ fn load_experts<D: Device>(
     let load = |device: &mut D, parts: &[RawTensor<'_>]| device.find_mixture()?.load_expert(layer, held.len(), parts);
     let first_site = loader.sites.next_index();
     for e in held.start as u32..held.end as u32 {
-        let (gate_up, down) = ([at(P::ExpertGate(e)), at(P::ExpertUp(e))], [at(P::ExpertDown(e))]);
+        let gate_up = [at(P::ExpertGate(e)), at(P::ExpertUp(e))];
+        let down = [at(P::ExpertDown(e))];
         let gate_up = inputs(mixture.gating, &gate_up);
         experts.push(Expert {
             gate_up: loader.load(gate_up, load)?,
@@ -272,7 +275,8 @@ impl<D: Device> ParallelMoe<D> {
         mixture: &Mixture,
         (of_dense, slots): (Slots, [Slot; 3]),
     ) -> Result<Self, LoadError> {
-        let (at, hidden) = (|param| Param::Layer(layer, param), loader.config.hidden);
+        let at = |param| Param::Layer(layer, param);
+        let hidden = loader.config.hidden;
         Ok(Self {
             slots,
             dense: DenseMlp::load(loader, layer, None, of_dense)?,
@@ -287,7 +291,8 @@ impl<D: Device> ParallelMoe<D> {
 
     fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
         let activated = self.dense.activate(device, stream.normed, stream.rows, scratch);
-        let (rows, Stream { residual, normed, ranks, .. }) = (stream.rows, stream);
+        let rows = stream.rows;
+        let Stream { residual, normed, ranks, .. } = stream;
         self.dense.down.linear.apply(device, activated, rows, self.dense.down.bias.as_ref(), normed);
         all_reduce(ranks, device, normed, rows);
         let [router_input, experts, sum] = scratch.get(self.slots);

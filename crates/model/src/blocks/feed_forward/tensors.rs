@@ -12,7 +12,8 @@ pub fn declare(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpe
 }
 
 fn of_dense(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
-    let (hidden, ffn) = (config.layer_hidden(layer), config.dense_ffn(layer));
+    let hidden = config.layer_hidden(layer);
+    let ffn = config.dense_ffn(layer);
     let is_shared = config.experts(layer).is_some_and(|mixture| !mixture.parallel);
     let gguf = |dense, shared| if is_shared { shared } else { dense };
     let input = |name| projection(name, ffn, hidden).rows(Axis::FeedForward);
@@ -39,8 +40,10 @@ fn of_dense(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> 
 
 /// Ranks have whole experts.
 fn of_experts(config: &ModelConfig, layer: usize, mixture: &Mixture, param: P) -> Option<TensorSpec> {
-    let (&Mixture { experts, ffn, latent, parallel, .. }, hidden) = (mixture, config.layer_hidden(layer));
-    let (input, is_hashed) = (latent.unwrap_or(hidden), layer < mixture.hashed_layers);
+    let &Mixture { experts, ffn, latent, parallel, .. } = mixture;
+    let hidden = config.layer_hidden(layer);
+    let input = latent.unwrap_or(hidden);
+    let is_hashed = layer < mixture.hashed_layers;
     let bias = |name, len| vector(name, len).when(|has| has.expert_bias);
     Some(match param {
         P::ExpertGate(_) => projection("", ffn, input).gguf("ffn_gate_exps.weight"),

@@ -37,7 +37,9 @@ pub(crate) fn declare(
 ) -> Slots {
     let index = sparse.filter(|sparse| !sparse.is_shared).map(|sparse| of_indexer(plan, layer, sparse.index));
     let LayerBuffers { share, scratch, kept, .. } = plan;
-    let (place, heads, absorbed) = (share.token_part(), shape.heads, shape.absorbed());
+    let place = share.token_part();
+    let heads = shape.heads;
+    let absorbed = shape.absorbed();
     let own_width = heads / place.count as usize * shape.qk_dim();
     Slots {
         q_down: query_rank.map(|rank| [scratch.buffer_f32("query latent", rank), scratch.buffer("query latent", rank)]),
@@ -63,7 +65,8 @@ pub(crate) fn declare(
 fn of_indexer(plan: &mut LayerBuffers<'_>, layer: usize, shape: IndexShape) -> IndexSlots {
     let normalizes_input = plan.has(Param::Layer(layer, P::IndexInputNorm));
     let LayerBuffers { share, scratch, .. } = plan;
-    let (part, width) = (share.token_part(), 2 * shape.top_k);
+    let part = share.token_part();
+    let width = 2 * shape.top_k;
     IndexSlots {
         inputs: [
             scratch.buffer("index queries", shape.heads * shape.dim),

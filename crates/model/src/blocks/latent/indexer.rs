@@ -86,7 +86,8 @@ impl<D: Device> Indexer<D> {
         shape: IndexShape,
         slots: IndexSlots,
     ) -> Result<Self, LoadError> {
-        let (at, place) = (|param| Param::Layer(layer, param), KeyPlace::new(loader, layer));
+        let at = |param| Param::Layer(layer, param);
+        let place = KeyPlace::new(loader, layer);
         loader.device.find_sparse()?.reserve_index(loader.rows, &shape)?;
         Ok(Self {
             shape,
@@ -126,7 +127,8 @@ impl<D: Device> Indexer<D> {
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
     ) {
-        let (layer, [q, k, normed, _]) = (&self.place.layer(pass), scratch.get(self.slots));
+        let layer = &self.place.layer(pass);
+        let [q, k, normed, _] = scratch.get(self.slots);
         pass.device.layer_norm(k, pass.rows, self.norm.view(), &self.norm_bias, normed);
         let Some(Groups { gates: projection, bias, slots }) = &self.groups else {
             return pass.device.sparse().index_append(&self.shape, rope, layer, pass.pool, q, normed);
@@ -147,8 +149,10 @@ impl<D: Device> Indexer<D> {
         scratch: &mut Buffers<D>,
         selection: &mut D::Buffer,
     ) {
-        let (_indexer, layer) = (range(c"indexer"), &self.place.layer(pass));
-        let (rows, [q, k, _, weights]) = (pass.rows, self.slots);
+        let _indexer = range(c"indexer");
+        let layer = &self.place.layer(pass);
+        let rows = pass.rows;
+        let [q, k, _, weights] = self.slots;
         let input = bottleneck.unwrap_or_else(|| {
             let ([weight, bias], slot) = self.input_norm.as_ref().expect("a norm takes the place of the bottleneck");
             pass.device.layer_norm(x, rows, Norm { weight, eps: NORM_EPS }, bias, scratch.get([*slot])[0]);
@@ -161,7 +165,8 @@ impl<D: Device> Indexer<D> {
         // The reference scales the weights by positive constants, which do not change the order of the scores.
         pass.device.linear(x, rows, &self.weights, None, head_weights);
         self.append(pass, rope, x, scratch);
-        let (device, pool) = (&mut *pass.device, pass.pool);
+        let device = &mut *pass.device;
+        let pool = pass.pool;
         if let Some(Groups { slots: [_, groups], .. }) = self.groups {
             let [q, weights, selected] = scratch.get([q, weights, groups]);
             device.sparse().select_keys(&self.shape, layer, pool, q, Some(weights), selected);

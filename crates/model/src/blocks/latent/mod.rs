@@ -62,7 +62,9 @@ impl<D: Device> LatentAttention<D> {
         kind @ LatentKind { shape, sparse, .. }: LatentKind,
         rope: usize,
     ) -> Result<Self, LoadError> {
-        let (at, heads, eps) = (|param| Param::Layer(layer, param), shape.heads, loader.config.extras.bottleneck_eps);
+        let at = |param| Param::Layer(layer, param);
+        let heads = shape.heads;
+        let eps = loader.config.extras.bottleneck_eps;
         let Slots { q_down, inputs, outputs, own_queries, merge, selection, index } =
             buffers::declare(&mut loader.buffers, layer, kind);
         let q_down = q_down.map(|slots| {
@@ -79,10 +81,8 @@ impl<D: Device> LatentAttention<D> {
             let joined = parts.get(1).map(|values| join_heads(&parts[0], values, &shape));
             let expand = joined.as_ref().map_or(parts[0], OwnedTensor::view);
             let [absorb, project] = split_heads(&expand, &shape);
-            let (absorb, project) = (
-                device.find_latent()?.load_heads(heads, absorb.view())?,
-                device.find_latent()?.load_heads(heads, project.view())?,
-            );
+            let absorb = device.find_latent()?.load_heads(heads, absorb.view())?;
+            let project = device.find_latent()?.load_heads(heads, project.view())?;
             Ok(Latent { shape, norm, eps, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
         let indexer = sparse.zip(index).map(|(sparse, slots)| Indexer::load(loader, layer, sparse.index, slots));
@@ -119,7 +119,8 @@ impl<D: Device> LatentAttention<D> {
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
-        let (rows, pool) = (pass.rows, pass.pool);
+        let rows = pass.rows;
+        let pool = pass.pool;
         let projected = self.own_queries.map_or(self.inputs[0], |(own, _)| own);
         let [q, kv] = scratch.get([projected, self.inputs[1]]);
         self.kv_down.iter().for_each(|down| down.apply(pass.device, x, rows, None, kv));
@@ -224,7 +225,8 @@ fn join_heads(keys: &RawTensor<'_>, values: &RawTensor<'_>, shape: &LatentShape)
 /// Derives [`Latent::absorb`] and [`Latent::project`] from [`Latent::expand`].
 fn split_heads(expand: &RawTensor<'_>, shape: &LatentShape) -> [OwnedTensor; 2] {
     let LatentShape { rank, nope_dim, value_dim, .. } = *shape;
-    let (mut absorb, mut project) = (Vec::new(), Vec::new());
+    let mut absorb = Vec::new();
+    let mut project = Vec::new();
     for head in dequantize(expand).chunks_exact((nope_dim + value_dim) * rank) {
         let (keys, values) = head.split_at(nope_dim * rank);
         absorb.extend((0..rank).flat_map(|column| keys[column..].iter().step_by(rank)));

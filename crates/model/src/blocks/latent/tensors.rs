@@ -13,7 +13,8 @@ const KV_UP: &str = "self_attn.kv_b_proj.weight";
 impl MixerSpec for LatentKind {
     fn tensor(&self, config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
         let Self { shape, query_rank, .. } = *self;
-        let (LatentShape { heads, rank, nope_dim, value_dim, .. }, hidden) = (shape, config.layer_hidden(layer));
+        let LatentShape { heads, rank, nope_dim, value_dim, .. } = shape;
+        let hidden = config.layer_hidden(layer);
         let learned = |name| vector(name, heads).when(|has| has.learned_positions);
         Some(match param {
             P::Q => match query_rank {

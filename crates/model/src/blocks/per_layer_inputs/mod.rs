@@ -42,7 +42,9 @@ impl<D: Device> PerLayerInputs<D> {
 
     /// Computes the input embeddings of all layers. The residual stream holds the step's token embeddings.
     pub fn prepare(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {
-        let ([inputs], [projected], rows) = (kept.get([self.inputs]), scratch.get([self.projected]), stream.rows);
+        let [inputs] = kept.get([self.inputs]);
+        let [projected] = scratch.get([self.projected]);
+        let rows = stream.rows;
         device.embed(&self.table, inputs);
         device.scale(inputs, rows, (self.width as f32).sqrt());
         device.copy(stream.residual, rows, stream.normed);
@@ -78,7 +80,9 @@ impl<D: Device> PerLayerInputBlock<D> {
 
     /// Gates, projects and normalizes the layer's input embedding, and adds it to the residual stream.
     pub fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {
-        let ([inputs], [gate, gated], rows) = (kept.get([self.inputs]), scratch.get(self.slots), stream.rows);
+        let [inputs] = kept.get([self.inputs]);
+        let [gate, gated] = scratch.get(self.slots);
+        let rows = stream.rows;
         device.copy(stream.residual, rows, stream.normed);
         device.linear(stream.normed, rows, &self.gate, None, gate);
         device.gelu_mul(gate, rows, inputs, self.layer, gated);

@@ -18,7 +18,8 @@ pub fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec> {
 }
 
 pub fn declare(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
-    let (width, hidden) = (config.extras.token_inputs.filter(|_| layer < config.model_layers())?.width, config.hidden);
+    let width = config.extras.token_inputs.filter(|_| layer < config.model_layers())?.width;
+    let hidden = config.hidden;
     Some(match param {
         P::InputGate => linear("per_layer_input_gate.weight", width, hidden).gguf("inp_gate.weight"),
         P::InputProjection => linear("per_layer_projection.weight", hidden, width).gguf("proj.weight"),

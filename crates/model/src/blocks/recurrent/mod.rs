@@ -49,7 +49,8 @@ impl<D: Device> Recurrent<D> {
             let weights = &weights;
             (0..taps).flat_map(|tap| channels.iter().map(move |channel| weights[channel * taps + tap])).collect()
         };
-        let (mut conv, mut by_channel): (&[P], _) = (&[P::DeltaConv], None);
+        let mut conv: &[P] = &[P::DeltaConv];
+        let mut by_channel = None;
         let slots = buffers::declare(&mut loader.buffers, shape);
         if let Some([a, z]) = slots.by_channel {
             let a = LowRank::load(loader, [P::DeltaADown, P::DeltaA].map(at), a)?;
@@ -94,7 +95,8 @@ impl<D: Device> Recurrent<D> {
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
-        let ([qkvz, gates, convolved], [out]) = (self.slots, kept.get([self.out]));
+        let [qkvz, gates, convolved] = self.slots;
+        let [out] = kept.get([self.out]);
         let ([qkvz, gates, convolved], by_channel) = match &self.by_channel {
             None => (scratch.get(self.slots), None),
             Some(projections) => {
@@ -146,7 +148,8 @@ fn delta_projections<D: Device>(
     shape: &DeltaShape,
 ) -> Result<(Linear<D>, Linear<D>), LoadError> {
     let at = |param| Param::Layer(layer, param);
-    let (DeltaShape { key_heads, key_dim, .. }, ratio) = (*shape, shape.value_heads / shape.key_heads);
+    let DeltaShape { key_heads, key_dim, .. } = *shape;
+    let ratio = shape.value_heads / shape.key_heads;
     let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
         if !loader.has(at(grouped)) {
             return loader.linear(&separate.map(at));
@@ -160,7 +163,9 @@ fn delta_projections<D: Device>(
 
 /// For each channel of the queries, keys and values, its index in the checkpoint's convolution.
 fn stored_channels(shape: &DeltaShape) -> Vec<usize> {
-    let (keys, queries, end) = (shape.value_width(), shape.value_width() + shape.key_width(), shape.channels());
+    let keys = shape.value_width();
+    let queries = shape.value_width() + shape.key_width();
+    let end = shape.channels();
     match shape.rule {
         UpdateRule::Delta | UpdateRule::DeltaByChannel => (0..end).collect(),
         UpdateRule::Mamba2 => (queries..end).chain(keys..queries).chain(0..keys).collect(),

@@ -14,8 +14,10 @@ const CONVOLUTION: &str = "linear_attn.conv1d.weight";
 
 impl MixerSpec for DeltaShape {
     fn tensor(&self, config: &ModelConfig, _: usize, param: P) -> Option<TensorSpec> {
-        let (hidden, shape) = (config.hidden, *self);
-        let (values, by_channel) = (value_heads(&shape, [0; 2]), shape.rule == UpdateRule::DeltaByChannel);
+        let hidden = config.hidden;
+        let shape = *self;
+        let values = value_heads(&shape, [0; 2]);
+        let by_channel = shape.rule == UpdateRule::DeltaByChannel;
         let rates = || vector("linear_attn.A_log", shape.value_heads).gguf("ssm_a").columns(values);
         Some(match param {
             P::DeltaLogRate if by_channel => rates(),
@@ -72,7 +74,8 @@ fn value_heads(shape: &DeltaShape, leading: [usize; 2]) -> Axis {
 }
 
 fn of_delta_net(hidden: usize, shape: &DeltaShape, param: P) -> Option<TensorSpec> {
-    let (values, channels) = (value_heads(shape, [0; 2]), value_heads(shape, [shape.key_width(); 2]));
+    let values = value_heads(shape, [0; 2]);
+    let channels = value_heads(shape, [shape.key_width(); 2]);
     let input =
         |name, outputs, axis| projection(name, outputs, hidden).rows(axis).when(|has| !has.grouped_delta_inputs);
     let gate = |name| {
@@ -99,7 +102,9 @@ fn of_delta_net(hidden: usize, shape: &DeltaShape, param: P) -> Option<TensorSpe
 }
 
 fn with_decay_by_channel(hidden: usize, shape: &DeltaShape, param: P) -> Option<TensorSpec> {
-    let (key_width, value_width, values) = (shape.key_width(), shape.value_width(), value_heads(shape, [0; 2]));
+    let key_width = shape.key_width();
+    let value_width = shape.value_width();
+    let values = value_heads(shape, [0; 2]);
     Some(match param {
         P::DeltaQ => projection("linear_attn.q_proj.weight", key_width, hidden).rows(Axis::HEADS),
         P::DeltaK => projection("linear_attn.k_proj.weight", key_width, hidden).rows(Axis::HEADS),

@@ -52,7 +52,8 @@ pub(crate) fn of_connection(plan: &mut LayerBuffers<'_>, layer: usize) -> Option
 
 /// The embeddings in f32 and in the compute dtype, the keys, and the convolution's input.
 pub(crate) fn of_ngrams(LayerBuffers { share, scratch, .. }: &mut LayerBuffers<'_>, layer: usize) -> Option<[Slot; 4]> {
-    let (width, channels) = (share.config.ngrams(layer)?.width(), share.config.ngram_state(layer)?.channels);
+    let width = share.config.ngrams(layer)?.width();
+    let channels = share.config.ngram_state(layer)?.channels;
     Some([
         scratch.buffer_f32("n-grams", width),
         scratch.buffer("n-grams", width),

@@ -193,8 +193,8 @@ impl<D: Device> Connection<D> {
         loader.device.find_streams()?;
         let at = |param| Param::Layer(layer, param);
         let [down, up, write] = params.gated.map(at);
-        let (reader, norm) =
-            (StreamReader::of_block(loader, count, [down, up], slots)?, loader.norm(at(params.norm), 1.0)?);
+        let reader = StreamReader::of_block(loader, count, [down, up], slots)?;
+        let norm = loader.norm(at(params.norm), 1.0)?;
         let source = match mixing {
             Mixing::Gated { .. } => Weighing::Gates(loader.matrix(&[write])?, normed),
             Mixing::Balanced { iterations, eps, .. } => {

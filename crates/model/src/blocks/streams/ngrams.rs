@@ -32,14 +32,16 @@ pub(crate) struct NgramBlock<D: Device> {
 
 impl<D: Device> NgramBlock<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
-        let (config, at) = (loader.config, |param| Param::Layer(layer, param));
+        let config = loader.config;
+        let at = |param| Param::Layer(layer, param);
         let found = config
             .ngrams(layer)
             .zip(config.ngram_state(layer))
             .zip(super::buffers::of_ngrams(&mut loader.buffers, layer));
         let Some(((ngrams, mut state), slots)) = found else { return Ok(None) };
         state.layer.first_row = loader.groups.state_rows(layer).end - state.rows();
-        let (NgramState { channels, taps, .. }, width) = (state, ngrams.width());
+        let NgramState { channels, taps, .. } = state;
+        let width = ngrams.width();
         let by_tap =
             |weights: Vec<f32>| (0..taps * channels).map(|i| weights[i % channels * taps + i / channels]).collect();
         let mut norm = |param| loader.norm(at(param), 1.0);
@@ -63,9 +65,11 @@ impl<D: Device> NgramBlock<D> {
         streams: &mut Stream<'_, D>,
         scratch: &mut Buffers<D>,
     ) {
-        let (_ngrams, blocks) = (range(c"n-grams"), groups.state_blocks().expect("a hybrid model has a state"));
+        let _ngrams = range(c"n-grams");
+        let blocks = groups.state_blocks().expect("a hybrid model has a state");
         let state = &NgramState { layer: StateLayer { blocks, ..self.state.layer }, ..self.state };
-        let ([sum, embedded, keys, gated], rows) = (scratch.get(self.slots), streams.rows);
+        let [sum, embedded, keys, gated] = scratch.get(self.slots);
+        let rows = streams.rows;
         device.ngrams().embed_ngrams(&self.table, state, pool, sum);
         if let Some(ranks) = &mut streams.ranks {
             ranks.collectives.all_reduce(device, sum, rows, Some(self.width));
@@ -83,7 +87,9 @@ impl<D: Device> NgramBlock<D> {
 /// Copies the rank's shards into host memory, as they are stored.
 fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngrams) -> Result<LoadedTable, LoadError> {
     let shards = loader.share.shards(loader.share.layers.start + layer);
-    let (rows, dim, mut table) = (ngrams.rows_of(shards.clone()), ngrams.dim, None::<NgramTable>);
+    let rows = ngrams.rows_of(shards.clone());
+    let dim = ngrams.dim;
+    let mut table = None::<NgramTable>;
     let allocate = |dtype: DType, scale| {
         let bytes = rows.len() * dim * dtype.block_bytes();
         let memory = Memory::new(bytes.max(1))
@@ -92,7 +98,8 @@ fn load_table<D: Device>(loader: &mut Loader<'_, D>, layer: usize, ngrams: &Ngra
     };
     for shard in shards {
         loader.load(&[Param::Layer(layer, P::NgramShard(shard as u32))], |_, parts| {
-            let (dtype, scale) = (parts[0].dtype, one_scale(&parts[0])?);
+            let dtype = parts[0].dtype;
+            let scale = one_scale(&parts[0])?;
             let table = match &mut table {
                 Some(table) => table,
                 None => table.insert(allocate(dtype, scale)?),

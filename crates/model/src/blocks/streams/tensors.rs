@@ -9,7 +9,8 @@ use crate::weights::{LayerParam as P, Param};
 
 /// Those through which the LM head reads the streams.
 pub fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec> {
-    let (Streams { count, mixing }, width) = (config.final_streams()?, config.stream_width());
+    let Streams { count, mixing } = config.final_streams()?;
+    let width = config.stream_width();
     Some(match (param, mixing) {
         (Param::FinalReadDown, Mixing::Gated { rank }) => {
             matrix("hyper_connection_mixer.input_mix_weight_down.weight", rank, width)
@@ -25,7 +26,8 @@ pub fn of_model(config: &ModelConfig, param: Param) -> Option<TensorSpec> {
 }
 
 pub fn declare(config: &ModelConfig, layer: usize, param: P) -> Option<TensorSpec> {
-    let (Streams { count, mixing }, is_head) = (config.streams_at(layer)?, config.head_layer() == Some(layer));
+    let Streams { count, mixing } = config.streams_at(layer)?;
+    let is_head = config.head_layer() == Some(layer);
     match mixing {
         _ if is_head && matches!(param, P::HeadProjection | P::HeadStreamProjection) => {
             Some(linear("", config.hidden, config.hidden))
@@ -52,7 +54,8 @@ fn of_balanced(count: usize, width: usize, is_head: bool, param: P) -> Option<Te
 }
 
 fn of_gated(config: &ModelConfig, layer: usize, (count, rank): (usize, usize), param: P) -> Option<TensorSpec> {
-    let (width, is_head) = (config.stream_width(), config.head_layer() == Some(layer));
+    let width = config.stream_width();
+    let is_head = config.head_layer() == Some(layer);
     Some(match param {
         P::AttentionNorm | P::MlpNorm => TensorSpec { shape: (1, width), ..outer::of_layer(config, layer, param)? },
         P::MixerReadDown => matrix("attn_hyper_connection.input_mix_weight_down.weight", rank, width),

@@ -34,7 +34,8 @@ fn original_context(reader: &Reader<'_>) -> Result<usize> {
 }
 
 pub fn scaling(reader: &Reader<'_>, gguf: &Gguf<'_>, head_dim: usize) -> Result<RopeScaling> {
-    let (fields, kind) = (reader.fields, reader.fields.string("rope.scaling.type")?);
+    let fields = reader.fields;
+    let kind = reader.fields.string("rope.scaling.type")?;
     let factor = fields.positive("rope.scaling.factor")?.or(fields.positive("rope.scale_linear")?).unwrap_or(1.0);
     let factors = |name| rope_factors(gguf, name, head_dim);
     if let (Some(long), Some(short)) = (factors("rope_factors_long.weight")?, factors("rope_factors_short.weight")?) {

@@ -35,7 +35,8 @@ pub fn scaling_fields(kind: &str) -> Option<&'static [&'static str]> {
 }
 
 pub fn scaling(reader: &Reader<'_>, inner: &ConfigFields<'_>) -> Result<RopeScaling> {
-    let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
+    let Reader { fields, family, .. } = reader;
+    let max_positions = reader.count("max_position_embeddings", MAX_DIM)?;
     let kind = match inner.string("rope_type")? {
         Some(kind) => kind,
         None => inner.string("type")?.unwrap_or("default"),
@@ -65,7 +66,8 @@ pub fn scaling(reader: &Reader<'_>, inner: &ConfigFields<'_>) -> Result<RopeScal
             RopeScaling::Proportional { factor: inner.positive("factor")?.unwrap_or(1.0), fraction }
         }
         "llama3" => {
-            let (low, high) = (positive("low_freq_factor")?, positive("high_freq_factor")?);
+            let low = positive("low_freq_factor")?;
+            let high = positive("high_freq_factor")?;
             if high < low {
                 return Err(inner.error("high_freq_factor", format!("{high} is below low_freq_factor ({low})")));
             }

@@ -61,7 +61,8 @@ impl<'a> Reader<'a> {
 
     /// The number of rotated elements of a head. Only a family with a default `partial_rotary_factor` has partial RoPE.
     pub fn rotary_dims(&self, head_dim: usize) -> Result<usize> {
-        let (default, inner) = (self.family.default("partial_rotary_factor"), self.rope_fields()?);
+        let default = self.family.default("partial_rotary_factor");
+        let inner = self.rope_fields()?;
         if self.is_gguf() {
             return gguf::rotary_dims(self.fields, head_dim, default.is_some());
         }

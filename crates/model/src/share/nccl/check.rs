@@ -80,7 +80,8 @@ impl Check {
         self.compare((operation, data_type, count), enqueue)?;
         if !matches!(operation, Operation::Broadcast | Operation::Send(_) | Operation::Receive(_)) {
             self.gpu.stream.begin_capture()?;
-            let (captured, graph) = (enqueue(self), self.gpu.stream.end_capture());
+            let captured = enqueue(self);
+            let graph = self.gpu.stream.end_capture();
             let graph = captured.and(graph)?;
             for round in 1..3 {
                 self.round = round;

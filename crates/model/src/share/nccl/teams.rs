@@ -49,11 +49,13 @@ impl Teams {
         handle: NcclHandle,
     ) -> Result<Self> {
         assert!(index < layout.ranks(), "the layout has this rank");
-        let ([stages, pipelines, groups], (ids, version)) = (counts(layout, token_ranks), id.as_chunks::<ID_BYTES>());
+        let [stages, pipelines, groups] = counts(layout, token_ranks);
+        let (ids, version) = id.as_chunks::<ID_BYTES>();
         if ids.len() != stages + pipelines + groups {
             return Err(DeviceError::System(format!("an NCCL id of {} bytes is not for layout {layout}", id.len())));
         }
-        let (own, first) = (NcclHandle::version()?, String::from_utf8_lossy(version));
+        let own = NcclHandle::version()?;
+        let first = String::from_utf8_lossy(version);
         if own != first {
             let problem = format!("ranks with different versions of NCCL ({own} and {})", first.escape_debug());
             return Err(DeviceError::Unsupported(problem));
@@ -63,7 +65,8 @@ impl Teams {
             let streams = Arc::new(context.reserve_queues(instance::COMMUNICATOR_STREAMS)?);
             Ok(Some(handle.0.open(*id, rank, size, streams)?))
         };
-        let (stage_index, tensor_rank) = (layout.stage(index), layout.tensor_rank(index));
+        let stage_index = layout.stage(index);
+        let tensor_rank = layout.tensor_rank(index);
         let stage = open(ids[..stages].get(stage_index), tensor_rank, layout.tensor)?;
         let pipeline = open(ids[stages..][..pipelines].get(tensor_rank), stage_index, layout.pipeline)?;
         let tokens = open(ids[stages + pipelines..].get(index / token_ranks), index % token_ranks, token_ranks)?;

@@ -70,7 +70,8 @@ impl Parser<'_> {
         if nesting > MAX_PARENTHESES {
             return Err(Bound::Parentheses.into());
         }
-        let (mut options, mut parts) = (Vec::new(), Vec::new());
+        let mut options = Vec::new();
+        let mut parts = Vec::new();
         while !matches!(self.tokens[..], [.., Token::Close] | [.., Token::Define, Token::Name(_)])
             && let Some(token) = self.tokens.pop()
         {
@@ -173,7 +174,8 @@ fn repetition(counts: &str) -> Option<Token<'static>> {
         digits => digits.parse::<i32>().ok()?.try_into().ok().map(Some),
     };
     let (min, max) = counts.split_once(',').unwrap_or((counts, counts));
-    let (min, max) = (count(min)?.unwrap_or(0), count(max)?);
+    let min = count(min)?.unwrap_or(0);
+    let max = count(max)?;
     (!counts.trim().is_empty() && max.is_none_or(|max| min <= max)).then_some(Token::Repeat(min, max))
 }
 
@@ -224,7 +226,8 @@ fn class(from: &str) -> Result<(Token<'static>, &str), Problem> {
     if rest.is_empty() {
         return Err("the grammar has an empty character class".into());
     }
-    let (mut regex, mut chars) = (String::from(if is_negated { "/[^" } else { "/[" }), Chars::NONE);
+    let mut regex = String::from(if is_negated { "/[^" } else { "/[" });
+    let mut chars = Chars::NONE;
     while let [(first, _), after @ ..] = rest {
         let last;
         (last, rest) = match after {

@@ -176,7 +176,8 @@ fn shapes(grammar: &Grammar, order: &[NodeId]) -> Option<Vec<Shape>> {
 fn follows(grammar: &Grammar, order: &[NodeId], shapes: &[Shape]) -> Option<Vec<Chars>> {
     fixed_point(vec![Chars::NONE; grammar.nodes.len()], |follows| {
         for &id in order.iter().rev() {
-            let (node, mut after) = (&grammar.nodes[id], follows[id]);
+            let node = &grammar.nodes[id];
+            let mut after = follows[id];
             for &child in node.children().iter().rev() {
                 let Shape { first, is_nullable, .. } = shapes[child];
                 follows[child] |= after;
@@ -225,7 +226,8 @@ fn conflicts(
         }
     }
     let has_conflict = |id: &NodeId| {
-        let (Shape { first, later, extends, .. }, follow) = (shapes[*id], follows[*id]);
+        let Shape { first, later, extends, .. } = shapes[*id];
+        let follow = follows[*id];
         let competes =
             |bit: usize| tallies[bit][0].without(later).meets(follow) || tallies[bit][1].without(follow).meets(later);
         let has_rival = first.meets(rivals) && !matches!(grammar.nodes[*id], Node::Word(..));

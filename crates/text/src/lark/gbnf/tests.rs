@@ -79,7 +79,8 @@ fn assert_same_language(mut matchers: [GrammarMatcher; 2], letters: &[u32], leng
 
 /// With single characters as its only terminals, the lexer cannot go wrong. That grammar is the oracle.
 fn compare_random_grammars(count: u64, length: usize) {
-    let ((tokenizer, text), mut merging) = (toy::open(None), 0);
+    let (tokenizer, text) = toy::open(None);
+    let mut merging = 0;
     let letters = ["a", "b", "c", "d"].map(|letter| tokenizer.encode(letter, false).unwrap()[0]);
     let matcher = |text: &GrammarCompiler, rules: &str| {
         text.compile(GrammarSource::Text(&format!("start: form\n{rules}")), Salt::NONE).unwrap().matcher().unwrap()

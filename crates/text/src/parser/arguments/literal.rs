@@ -45,7 +45,8 @@ pub(in super::super) fn gemma_head(text: &str) -> Result<Head, Head> {
 
 /// A whole Python literal.
 pub(super) fn parse(text: &str) -> Option<Value> {
-    let (call, mut json) = (format!("(a={text})"), String::new());
+    let call = format!("(a={text})");
+    let mut json = String::new();
     let mut rest = call.as_str();
     LiteralReader::new(false).feed(&mut rest, End::Complete, None, &mut json);
     let mut arguments =
@@ -133,7 +134,8 @@ impl LiteralReader {
                 Ok(rest)
             }
             State::Item => {
-                let (mut written, is_first) = (String::new(), self.open.last().is_some_and(|it| it.is_empty));
+                let mut written = String::new();
+                let is_first = self.open.last().is_some_and(|it| it.is_empty);
                 let depth = self.open.len();
                 let rest =
                     if is_object { self.read_key(text, &mut written) } else { self.read_value(text, &mut written) }?;
@@ -282,8 +284,8 @@ impl LiteralReader {
         out: &mut String,
     ) -> Result<&'a str, Head> {
         let (State::Bare(word), Some(inner)) = (&mut self.state, self.open.last()) else { return Err(Head::Invalid) };
-        let (tool, mut plain) =
-            (tool.filter(|_| self.open.len() == 1), text.find([',', '<', inner.closing]).unwrap_or(text.len()));
+        let tool = tool.filter(|_| self.open.len() == 1);
+        let mut plain = text.find([',', '<', inner.closing]).unwrap_or(text.len());
         if plain == 0 {
             if let Some(rest) = text.strip_prefix(QUOTE) {
                 *out += &Value::from(word.as_str()).to_string();

@@ -26,7 +26,8 @@ pub(super) fn list(name: &str, items: &[(String, bool)], separator: &str) -> (St
     let first_required = items.iter().position(|(_, required)| *required);
     // Any item up to this one can come first, without a separator.
     let Some(last_start) = first_required.or(items.len().checked_sub(1)) else { return (literal(""), String::new()) };
-    let (mut rules, mut starts) = (String::new(), Vec::new());
+    let mut rules = String::new();
+    let mut starts = Vec::new();
     for (index, item) in items.iter().enumerate().take(last_start + 1) {
         let rest = match index == last_start {
             true => items[index + 1..].iter().map(later).collect::<Vec<_>>().join(" "),
@@ -62,7 +63,9 @@ pub(in super::super) struct Tags<'a> {
 
 /// Rules in which `name` matches each argument between its tags. Strings are unquoted.
 pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> String {
-    let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
+    let root = &tool.parameters;
+    let mut rules = String::new();
+    let mut items = Vec::new();
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
         if rules.len() > MAX_GRAMMAR {
             // The compiler refuses it. Each further argument could add a copy of the whole schema.
@@ -238,7 +241,9 @@ fn size(value: &Value) -> usize {
 
 /// Rules in which `name` matches `a=1, b=2`.
 pub(in super::super) fn python(name: &str, tool: &Tool) -> String {
-    let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
+    let root = &tool.parameters;
+    let mut rules = String::new();
+    let mut items = Vec::new();
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
         if rules.len() > MAX_GRAMMAR {
             break;

@@ -71,7 +71,8 @@ fn first<T>(results: impl IntoIterator<Item = Result<T, Head>>) -> Result<T, Hea
 /// A name that may be in quotes, the attributes after it, and what follows the `end` of its tag.
 fn name<'a>(text: &'a str, end: &str) -> Result<(&'a str, &'a str, &'a str), Head> {
     let (inner, rest) = text.split_at(text.find(['<', '>']).ok_or(Head::Incomplete)?);
-    let (inner, rest) = (inner.trim(), after_tag(rest, end)?);
+    let inner = inner.trim();
+    let rest = after_tag(rest, end)?;
     let quoted = ['"', '\''].into_iter().find_map(|quote| inner.strip_prefix(quote)?.split_once(quote));
     let (name, attributes) = quoted.unwrap_or((inner, ""));
     if name.is_empty() || name.contains('\n') { Err(Head::Invalid) } else { Ok((name, attributes, rest)) }
@@ -230,14 +231,16 @@ impl TagReader {
             }
             self.keys.push(name.to_owned());
             let parameter = Parameter::of(tool, name, is_string);
-            let (buffer, quoted) = (Some(String::new()), Quoted::default());
+            let buffer = Some(String::new());
+            let quoted = Quoted::default();
             self.value = Some(OpenValue { parameter, buffer, is_empty: true, is_wrapper, quoted });
         }
     }
 
     /// Returns true once the value has ended.
     fn read_value(&mut self, text: &mut &str, end: End, tool: Option<&Tool>, out: &mut String) -> bool {
-        let (mut found, mut quoted) = ((text.len(), None), self.value.as_ref().expect("a value is open").quoted);
+        let mut found = (text.len(), None);
+        let mut quoted = self.value.as_ref().expect("a value is open").quoted;
         for (at, _) in text.match_indices('<') {
             let (ahead, ahead_end) = window(&text[at..], end);
             found = match self.meaning(ahead, (text[..at].ends_with('\n'), quoted), tool, ahead_end) {
@@ -256,7 +259,8 @@ impl TagReader {
             };
             break;
         }
-        let (value, has_lines) = (self.value.as_mut().expect("a value is open"), self.tags.has_lines);
+        let value = self.value.as_mut().expect("a value is open");
+        let has_lines = self.tags.has_lines;
         value.quoted = quoted;
         // The last line break waits, because it is the tag's if the value ends.
         let part = &text[..found.0];

@@ -49,7 +49,8 @@ pub(super) fn open(side: &mut Side, link: usize) -> Result<Pair> {
 
 /// Joins the communicator on the peer side, given the unique ID in hex.
 pub(super) fn join(side: &mut Side, digits: &str) -> Result<Pair> {
-    let (memory, mut name) = (side.gpu().context("NCCL baseline needs a GPU")?, Id([0; 128]));
+    let memory = side.gpu().context("NCCL baseline needs a GPU")?;
+    let mut name = Id([0; 128]);
     for (i, byte) in name.0.iter_mut().enumerate() {
         *byte = u8::from_str_radix(digits.get(2 * i..2 * i + 2).context("NCCL unique ID is too short")?, 16)?;
     }

@@ -29,8 +29,10 @@ pub(super) fn measure(
     for link in 0..side.links.len() {
         batch.ping(side, link, false, &mut histogram())?;
     }
-    let (mut waiting, mut spinning) = (histogram(), histogram());
-    let (start, mut batches) = (Instant::now(), 0);
+    let mut waiting = histogram();
+    let mut spinning = histogram();
+    let start = Instant::now();
+    let mut batches = 0;
     while batches < MIN_BATCHES || start.elapsed().as_secs_f64() < args.seconds {
         let link = batches as usize % side.links.len();
         batch.ping(side, link, true, &mut waiting)?;

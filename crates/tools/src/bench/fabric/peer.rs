@@ -24,7 +24,8 @@ pub(super) enum Peer {
 impl Peer {
     pub fn start(subject: Subject, address: &Address, args: &Args) -> Result<Self> {
         if args.threads || subject.kind == Kind::Loopback {
-            let (address, args) = (address.clone(), args.clone());
+            let address = address.clone();
+            let args = args.clone();
             return Ok(Self::Thread(Some(std::thread::spawn(move || serve(subject, &args, address)))));
         }
         let mut command = Command::new(std::env::current_exe()?);

@@ -67,7 +67,8 @@ fn gpu_memory(ordinal: usize) -> Result<[Arc<dyn GpuRange>; 2]> {
 impl Side {
     pub fn new(subject: Subject, args: &Args, first: bool) -> Result<Self> {
         let mut transport = subject.bind(&args.rdma, first)?;
-        let (source, target) = (Memory::new(REGION)?, Memory::new(REGION)?);
+        let source = Memory::new(REGION)?;
+        let target = Memory::new(REGION)?;
         // Touch every page now so that page faults are not measured.
         let mut bytes = vec![0; 1 << 20];
         fill(&mut bytes);
@@ -297,7 +298,8 @@ impl Side {
     /// Receiving side of a stream: acknowledges every `acknowledge` payloads and replies to `end` with the total.
     pub fn drain(&mut self, acknowledge: u64) -> Result<()> {
         // Count from `awaited`: the first payloads may have arrived together with the command.
-        let (before, mut acknowledged) = (self.links[0].awaited, 0);
+        let before = self.links[0].awaited;
+        let mut acknowledged = 0;
         loop {
             self.spin(|Side { links, .. }| {
                 links[0].arrived - before >= acknowledged + acknowledge || !links[0].commands.is_empty()

@@ -52,7 +52,8 @@ pub(super) fn stream(
     for link in 0..peers {
         side.send_command(link, &format!("drain {acknowledge}"))?;
     }
-    let (start, mut posted) = (Instant::now(), vec![0u64; peers]);
+    let start = Instant::now();
+    let mut posted = vec![0u64; peers];
     let acknowledged = |side: &Side, link: usize| (side.links[link].arrived - before[link]) * acknowledge;
     for iteration in 1u32.. {
         let mut busy = false;

@@ -22,7 +22,8 @@ impl Subject {
         // A fixed secret is fine: it protects only benchmark payloads.
         let secret = Secret::new(*b"the same at both sides of a test");
         let security = if self.insecure { Security::Insecure } else { Security::Sealed(secret) };
-        let (mut rdma, ofi) = (rdma.config()?, rdma.ofi());
+        let ofi = rdma.ofi();
+        let mut rdma = rdma.config()?;
         if let [one, other] = &rdma.devices[..] {
             rdma.devices = vec![if first { one.clone() } else { other.clone() }];
         }

@@ -127,7 +127,8 @@ impl Client {
         }
         self.with_timeout(async {
             let (mut response, connection) = self.send(Method::POST, path, request).await?;
-            let (body, end) = (read_body(response.body_mut()).await?, Instant::now());
+            let body = read_body(response.body_mut()).await?;
+            let end = Instant::now();
             self.keep(connection);
             let Reply { usage } = serde_json::from_slice(&body).map_err(|error| RequestError::new("no JSON", error))?;
             Ok(Completion { chunk_times: Vec::new(), end, usage })
@@ -237,9 +238,12 @@ async fn read_body(body: &mut Body) -> Result<Vec<u8>, RequestError> {
 
 /// Reads a streamed response to the end of the body.
 async fn read(body: Body) -> Result<Completion, RequestError> {
-    let (mut events, mut parts) = (EventParser::default(), body.into_data_stream());
+    let mut events = EventParser::default();
+    let mut parts = body.into_data_stream();
     let mut completion = Completion { chunk_times: Vec::new(), end: Instant::now(), usage: None };
-    let (mut finished, mut done, mut failed) = (false, false, None);
+    let mut finished = false;
+    let mut done = false;
+    let mut failed = None;
     while let Some(part) = parts.next().await {
         let now = Instant::now();
         let part = match part {

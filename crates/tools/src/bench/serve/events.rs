@@ -140,7 +140,8 @@ mod tests {
     fn events_parse_the_same_at_any_split_point() {
         let stream = ": waiting\n\ndata: {\"a\": \"é\"}\r\n\r\nevent: x\ndata:[DONE]\n\n".as_bytes();
         let read = |parts: &[&[u8]]| {
-            let (mut events, mut seen) = (EventParser::default(), Vec::new());
+            let mut events = EventParser::default();
+            let mut seen = Vec::new();
             parts.iter().for_each(|part| events.push(part, |data| seen.push(data.to_vec())));
             seen
         };

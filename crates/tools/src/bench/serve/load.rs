@@ -150,7 +150,8 @@ async fn open_loop(
     // For each session, the time at which its latest request ends.
     let mut ends = HashMap::new();
     while let Some(mut request) = requests.recv().await {
-        let (requester, outcomes) = (requester.clone(), outcomes.clone());
+        let requester = requester.clone();
+        let outcomes = outcomes.clone();
         let previous: Vec<watch::Receiver<Option<Instant>>> =
             request.job.follows().filter_map(|session| ends.get(&session).cloned()).collect();
         let (ended, end) = watch::channel(None);
@@ -166,7 +167,9 @@ async fn open_loop(
                 if deadline.is_some_and(|deadline| due >= deadline) {
                     return;
                 }
-                let (builder, job, number) = (requester.clone(), request.job.clone(), request.number);
+                let builder = requester.clone();
+                let job = request.job.clone();
+                let number = request.number;
                 let Ok(body) = tokio::task::spawn_blocking(move || builder.body(&job, number)).await else { return };
                 (request.body, request.due) = (Some(body), Some(due.max(Instant::now())));
                 sleep_until(due.into()).await;
@@ -217,7 +220,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_client_waits_for_its_response() {
-        let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let running = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
         let seen_most = most.clone();
         let (requester, seen) = requester(move |_| {
             seen_most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
@@ -250,7 +254,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_turn_follows_the_end_of_its_sessions_previous_request() {
-        let (service, pause) = (Duration::from_millis(30), Duration::from_millis(20));
+        let service = Duration::from_millis(30);
+        let pause = Duration::from_millis(20);
         let arrivals = Arc::new(std::sync::Mutex::new(HashMap::new()));
         let recorded = arrivals.clone();
         let (requester, _) = requester(move |request| {
@@ -279,7 +284,8 @@ mod tests {
     #[tokio::test]
     async fn a_session_starts_no_turn_after_the_time_is_up() {
         let (requester, _) = requester(|_| stream(&["a"])).await;
-        let (begin, time) = (Instant::now(), Some(Duration::from_secs(1)));
+        let begin = Instant::now();
+        let time = Some(Duration::from_secs(1));
         let turns = jobs(3).map(move |(n, job)| (n, Job { session: Some(0), pause: time.filter(|_| n > 0), ..job }));
         let mut metrics = ServerMetrics::new(Limits::default(), begin);
         drive(&requester, turns, Pace::Timed, time, &mut metrics, begin, pending(), |_| {}).await;

@@ -246,7 +246,8 @@ impl ServerMetrics {
             note(format!("{count} failed; the first with {error}"));
         }
         if self.short > 0 {
-            let (short, all) = (self.short, self.completed);
+            let short = self.short;
+            let all = self.completed;
             note(format!("{short} of {all} responses ended before the requested output length"));
         }
         if self.without_usage > 0 {
@@ -322,10 +323,8 @@ mod tests {
             metrics.add(outcome(begin, &[300, 301, 302, 500], Some(4)));
             value(&report_json(metrics), "figures", "goodput", "value")
         };
-        let (ttft, itl) = (
-            Limits { limit_ttft_ms: Some(100.0), ..Limits::default() },
-            Limits { limit_itl_ms: Some(29.0), ..Limits::default() },
-        );
+        let ttft = Limits { limit_ttft_ms: Some(100.0), ..Limits::default() };
+        let itl = Limits { limit_itl_ms: Some(29.0), ..Limits::default() };
         assert_eq!((good(ttft), good(itl)), (2.0, 0.0));
         assert_eq!(good(Limits { limit_e2e_ms: Some(500.0), ..Limits::default() }), 4.0);
         assert_eq!(good(Limits { limit_tpot_ms: Some(50.0), limit_ttft_ms: Some(200.0), ..Limits::default() }), 2.0);

@@ -17,11 +17,13 @@ pub type Seen = Arc<Mutex<Vec<(usize, Value)>>>;
 pub async fn server(response: impl Fn(&Value) -> String + Send + Sync + 'static) -> (Client, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let base = format!("http://{}/v1", listener.local_addr().unwrap());
-    let (seen, response) = (Seen::default(), Arc::new(response));
+    let seen = Seen::default();
+    let response = Arc::new(response);
     let all = seen.clone();
     std::thread::spawn(move || {
         for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
-            let (all, response) = (all.clone(), response.clone());
+            let all = all.clone();
+            let response = response.clone();
             std::thread::spawn(move || {
                 while let Some(request) = read(&stream) {
                     all.lock().unwrap().push((number, request.clone()));
@@ -40,7 +42,8 @@ pub async fn server(response: impl Fn(&Value) -> String + Send + Sync + 'static)
 /// Reads the next request's JSON body; null if there is none.
 fn read(stream: &TcpStream) -> Option<Value> {
     let mut reader = BufReader::new(stream);
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     while reader.read_line(&mut line).ok()? > 2 {
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().unwrap();

@@ -191,7 +191,8 @@ mod tests {
     #[test]
     fn prompts_share_only_the_requested_prefix() {
         let scale = Scale { fixed: 0.0, each: 1.0 };
-        let (source, later) = (PromptSource::Random { scale, salt: 1 }, PromptSource::Random { scale, salt: 2 });
+        let source = PromptSource::Random { scale, salt: 1 };
+        let later = PromptSource::Random { scale, salt: 2 };
         let same = |a: &[String], b: &[String]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
         let alone = job(100, &[], 0);
         assert_eq!(words(&source, &alone, 1), words(&source, &alone, 1));
@@ -199,7 +200,8 @@ mod tests {
         assert!(same(&words(&source, &alone, 1), &words(&later, &alone, 1)) < 3);
         let together = job(100, &[7], 64);
         assert!((64..67).contains(&same(&words(&source, &together, 1), &words(&source, &together, 2))));
-        let (a, b) = (words(&source, &job(100, &[7, 8], 32), 1), words(&source, &job(100, &[7, 9], 32), 1));
+        let a = words(&source, &job(100, &[7, 8], 32), 1);
+        let b = words(&source, &job(100, &[7, 9], 32), 1);
         assert!((32..35).contains(&same(&a, &b)));
     }
 

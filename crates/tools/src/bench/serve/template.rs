@@ -226,7 +226,8 @@ mod tests {
         let body = |route| serde_json::from_slice::<Value>(&template(route).body(input.clone(), 9)).unwrap();
         let shared = json!({"model": "toy", "stream": true, "max_tokens": 3, "temperature": 2, "ignore_eos": true,
             "min_tokens": 9, "stream_options": {"include_usage": true}});
-        let (mut chat, mut completions) = (shared.clone(), shared);
+        let mut chat = shared.clone();
+        let mut completions = shared;
         chat["messages"] = json!([{"role": "user", "content": "a"}]);
         completions["prompt"] = json!("a");
         assert_eq!((body(Route::Chat), body(Route::Completions)), (chat, completions));

@@ -55,7 +55,8 @@ impl Agent {
 
     fn find_ports(&mut self) {
         let Self { config, info, adapters, .. } = self;
-        let (host, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
+        let host = config.fabric_listen.ip();
+        let options = config.fabric_options(config.security());
         let (opened, skipped) = match config.fabric.open(host, &options, config.require_rdma) {
             Ok(opened) => opened,
             Err(error) => {
@@ -108,7 +109,8 @@ impl Agent {
     fn check(&self, role: Role, path: &Path, partner: &mut Partner<'_>) -> Result<Outcome> {
         let kind: Kind = path.transport.parse().map_err(|error: String| anyhow!(error))?;
         let mut options = self.config.fabric_options(self.config.security());
-        let (host, common) = (self.config.fabric_listen.ip(), options.clone());
+        let host = self.config.fabric_listen.ip();
+        let common = options.clone();
         let each_port = || -> Result<Vec<reach::Port>> {
             let open = |adapter: Adapter| {
                 let transport = transports::bind(kind, host, self.config.ports, &adapter.only(kind, &common))?;

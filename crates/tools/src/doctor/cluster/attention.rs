@@ -122,7 +122,8 @@ impl TestModel {
         prepare: impl FnOnce(&Instance) -> Result<()>,
         interrupt: impl FnOnce(&Instance) -> Result<T>,
     ) -> Result<(Logits, T, Running)> {
-        let ((rows, arrived), (resume, resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (rows, arrived) = mpsc::channel();
+        let (resume, resumed) = mpsc::channel::<()>();
         let tap = move |_, position: usize, row: &[f32]| {
             if rows.send(row.to_vec()).is_ok() && position == PROMPT_TOKENS + HALF - 2 {
                 let _ = resumed.recv();
@@ -133,7 +134,8 @@ impl TestModel {
         let resume = resume;
         prepare(&node)?;
         let mut stream = node.handle().context("the node runs no model")?.submit(request())?;
-        let (mut logits, deadline) = (Logits::new(), Instant::now() + timeout);
+        let mut logits = Logits::new();
+        let deadline = Instant::now() + timeout;
         let mut collect = |count: usize| {
             while logits.len() < count {
                 match arrived.recv_timeout(Duration::from_millis(5)) {

@@ -103,9 +103,11 @@ impl Coordinator {
         for (path, _) in findings::outliers(&self.results, outlier_factor).into_iter().take(MAX_REPEATS) {
             self.run_all(Stage::Transfer, path..=path)?;
         }
-        let (Results { ranks, paths, .. }, mut hosts) = (&self.results, BTreeSet::new());
+        let Results { ranks, paths, .. } = &self.results;
+        let mut hosts = BTreeSet::new();
         let stands_for_its_hosts = |&at: &usize| {
-            let ([a, b], path) = (paths[at].ranks.map(|rank| &ranks[&rank]), &paths[at].path);
+            let [a, b] = paths[at].ranks.map(|rank| &ranks[&rank]);
+            let path = &paths[at].path;
             let [x, y] = [a, b].map(|info| (&info.host, &info.host_token));
             path.is(Kind::Verbs) && path.adapter == 0 && !a.shares_memory(b) && hosts.insert((x.min(y), x.max(y)))
         };
@@ -163,7 +165,8 @@ impl Coordinator {
                 Stage::Attention => [Role::Debtor { on_gpu }, Role::Creditor { on_gpu }],
             };
             // The agents give up after one timeout, and may need a while to stop their nodes.
-            let (id, deadline) = (rand::random(), Instant::now() + 2 * self.timeout);
+            let id = rand::random();
+            let deadline = Instant::now() + 2 * self.timeout;
             self.running.push(Check { id, path: at, stage, deadline, results: [None, None] });
             for (rank, role) in ranks.into_iter().zip(roles) {
                 self.send(rank, &Order::Start { check: id, role, path: self.results.paths[at].path.clone() });
@@ -285,7 +288,8 @@ impl Coordinator {
     /// Tells the ranks to exit, and waits briefly until they have.
     fn dismiss(mut self) -> Result<Results> {
         self.peers.values().for_each(|peer| self.messenger.send(*peer, encode(&Order::Exit { error: None })));
-        let (results, deadline) = (std::mem::take(&mut self.results), Instant::now() + Duration::from_secs(2));
+        let results = std::mem::take(&mut self.results);
+        let deadline = Instant::now() + Duration::from_secs(2);
         while !self.peers.is_empty() && Instant::now() < deadline {
             self.poll(Duration::from_millis(50))?;
         }

@@ -209,7 +209,8 @@ pub(super) mod tests {
         let mut results = Results { size, ..Results::default() };
         for rank in 0..size {
             let ports = vec![Port { path: path.clone(), description: Some("mlx5_0:1".into()) }];
-            let (host, boot_id) = (format!("n{rank}"), Some(rank.to_string()));
+            let host = format!("n{rank}");
+            let boot_id = Some(rank.to_string());
             results.ranks.insert(rank, RankInfo { rank, host, boot_id, ports, ..RankInfo::default() });
         }
         for ranks in plan::pairs(size as usize).into_iter().map(|(a, b)| [a as u32, b as u32]) {
@@ -279,7 +280,9 @@ pub(super) mod tests {
             }
             find(&results, 2.0)
         };
-        let (ranks, path, cause) = (vec![vec![0], vec![2]], Some("verbs".into()), "no device".into());
+        let ranks = vec![vec![0], vec![2]];
+        let path = Some("verbs".into());
+        let cause = "no device".into();
         assert_eq!(lacking(&[0, 2]), [Finding { kind: Severity::Fallback, ranks, path, cause }]);
         assert_eq!(lacking(&[0, 1, 2]), []);
     }

@@ -27,7 +27,8 @@ pub fn listen(mut ports: Vec<Port>, partner: &mut Partner<'_>) -> Result<()> {
 
 pub fn dial(mut ports: Vec<Port>, partner: &mut Partner<'_>) -> Result<Vec<PortPair>> {
     let Signal::Ports(remote) = partner.wait()? else { bail!("the other rank did not start its part") };
-    let (mut pairs, mut pending) = (Vec::new(), BTreeMap::new());
+    let mut pairs = Vec::new();
+    let mut pending = BTreeMap::new();
     for (port, (local, transport)) in ports.iter_mut().enumerate() {
         for (name, address) in &remote {
             let peer = transport.connect(&Address(address.clone()), &[]);

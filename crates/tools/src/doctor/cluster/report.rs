@@ -45,7 +45,8 @@ impl<'a> Report<'a> {
             Some(Finding { kind: Severity::Failure, .. }) => Verdict::Failed,
             Some(_) => Verdict::Slow,
         };
-        let (paths, ranks) = (results.paths.iter().map(path_json).collect(), results.ranks.values().collect());
+        let paths = results.paths.iter().map(path_json).collect();
+        let ranks = results.ranks.values().collect();
         Self { version: RELEASE, verdict, findings, paths, ranks, results }
     }
 
@@ -82,7 +83,8 @@ impl<'a> Report<'a> {
                 Some(adapter) => format!("{} ({adapter})", port.path.transport),
                 None => port.path.to_string(),
             });
-            let (device, ports) = (if info.has_gpu { "GPU" } else { "CPU" }, ports.collect::<Vec<_>>().join(", "));
+            let device = if info.has_gpu { "GPU" } else { "CPU" };
+            let ports = ports.collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "  {:>4}  {:width$}  {device}  {ports}", info.rank, info.host);
         }
     }

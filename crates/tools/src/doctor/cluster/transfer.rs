@@ -70,7 +70,8 @@ impl<'a> End<'a> {
     }
 
     fn write(&mut self, peer: PeerId, local: RegionId, remote: &RemoteKey, series: usize) -> Result<()> {
-        let (len, notify) = (SERIES[series].bytes as u64, Some(Notify(series as u32)));
+        let len = SERIES[series].bytes as u64;
+        let notify = Some(Notify(series as u32));
         Ok(self.transport.write(peer, Write { local, local_offset: 0, len, remote, remote_offset: 0, notify })?)
     }
 }
@@ -112,7 +113,9 @@ pub fn send(transport: &mut dyn Transport, partner: &mut Partner<'_>) -> Result<
     let mut all: [Vec<u64>; 3] = Default::default();
     for (series, times) in all.iter_mut().enumerate() {
         let Series { name, bytes } = SERIES[series];
-        let (mut sent, mut echoed, begun) = (vec![0; bytes], vec![0; bytes], Instant::now());
+        let mut sent = vec![0; bytes];
+        let mut echoed = vec![0; bytes];
+        let begun = Instant::now();
         while times.len() <= MIN_ROUNDS || times.len() <= MAX_ROUNDS && begun.elapsed() < MAX_TIME {
             rand::rng().fill_bytes(&mut sent);
             outbox.write(0, &sent)?;
