@@ -43,8 +43,9 @@ fn model(dir: &Path, model_type: &str) -> ModelFiles {
         "max_position_embeddings": 163_840, "eos_token_id": null, "bos_token_id": null,
     });
     if model_type == "deepseek_v32" {
-        (config["index_n_heads"], config["index_head_dim"], config["index_topk"]) =
-            (64.into(), 128.into(), 2048.into());
+        config["index_n_heads"] = 64.into();
+        config["index_head_dim"] = 128.into();
+        config["index_topk"] = 2048.into();
     }
     synth_to(dir, &config, 1, DType::Bf16).unwrap();
     load::open(dir).unwrap()

@@ -246,7 +246,8 @@ fn transpose((dtype, shape, bytes): &mut Tensor) {
 #[test]
 fn quantized_experts_give_the_same_logits_in_each_arrangement() {
     let mut model = golden("qwen3-moe");
-    (model.config["hidden_size"], model.config["moe_intermediate_size"]) = (256.into(), 384.into());
+    model.config["hidden_size"] = 256.into();
+    model.config["moe_intermediate_size"] = 384.into();
     for format in ["fp8 by tensor", "fp8 by channel", "fp8 by block", "nvfp4", "int4"] {
         let dir = tempfile::tempdir().unwrap();
         drop(model.open(dir.path(), DType::F32));
@@ -510,7 +511,8 @@ fn deepseek_v4_loads_as_transformers_saves_it_unless_its_table_names_an_unknown_
 fn more_indexers_than_a_block_has_room_for_are_refused() {
     let mut config = golden("mistral-large4").config.clone();
     let dir = tempfile::tempdir().unwrap();
-    (config["index_head_dim"], config["indexer_types"]) = (json!(64), json!(vec!["full"; 5]));
+    config["index_head_dim"] = json!(64);
+    config["indexer_types"] = json!(vec!["full"; 5]);
     synth::synth_to(dir.path(), &config, 1, DType::F32).unwrap();
     synth::write_tokenizer(dir.path(), 320).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));

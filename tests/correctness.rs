@@ -28,7 +28,8 @@ fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: boo
     // A sparse model's pool is sized for the index keys of this length.
     files.config.max_positions = model.prompt.len() + model.greedy.len() + 1;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
-    (setup.chunk, setup.split_steps) = (48, split_steps);
+    setup.chunk = 48;
+    setup.split_steps = split_steps;
     let cluster = setup.start(&files);
     // A prompt with a token that the LM head lacks has no logprobs, so its positions are computed by its prefixes.
     let has_logprobs = model.prompt.iter().all(|token| (*token as usize) < files.config.vocab);
@@ -203,7 +204,8 @@ fn output_is_independent_of_prefix_cache_and_batch() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), dtype);
         let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[4096]);
-        (setup.chunk, setup.threads) = (48, 2);
+        setup.chunk = 48;
+        setup.threads = 2;
         let cluster = setup.start(&files);
         let rows = || -> Rows {
             let rows = std::mem::take(&mut *cluster.logits.lock().unwrap());
@@ -310,7 +312,9 @@ mod long {
             let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
             // Planned moves happen at a step that depends on timing, which would change the rounding from run to run.
             // `dist::moves` tests them in exact arithmetic.
-            (setup.threads, setup.math, setup.move_blocks) = (2, Math::Fast, 0);
+            setup.threads = 2;
+            setup.math = Math::Fast;
+            setup.move_blocks = 0;
             let cluster = setup.start(&files);
             let mut same = 0;
             let mut all = 0;

@@ -99,7 +99,8 @@ fn assert_same(node: &Node, reference: &Node, version: &str) -> u64 {
 /// The events of an endless request.
 fn stream(node: &Node, model: Option<&str>) -> impl Iterator<Item = Value> + use<> {
     let mut body = request(ENDLESS);
-    (body["stream"], body["model"]) = (true.into(), model.into());
+    body["stream"] = true.into();
+    body["model"] = model.into();
     let response = ureq::post(format!("http://{}{GENERATE}", node.http)).send_json(body).unwrap();
     let lines = BufReader::new(response.into_body().into_reader()).lines().map(Result::unwrap);
     lines.filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok())

@@ -159,7 +159,9 @@ fn quantization_must_match_the_weights() {
 
     let int4 = tempfile::tempdir().unwrap();
     let mut config = model.config;
-    (config["hidden_size"], config["intermediate_size"], config["head_dim"]) = (128.into(), 128.into(), 128.into());
+    config["hidden_size"] = 128.into();
+    config["intermediate_size"] = 128.into();
+    config["head_dim"] = 128.into();
     synth_int4_to(int4.path(), &config, 1).unwrap();
     write_tokenizer(int4.path(), config["vocab_size"].as_u64().unwrap() as usize).unwrap();
     Server::start(vllm(int4.path(), "-q awq"));

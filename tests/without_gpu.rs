@@ -407,7 +407,8 @@ fn nvtx_ranges_are_emitted_if_the_library_is_installed() {
     compile("fake_nvtx.c", &[], &gpu.join("libnvtx3interop.so"));
     let mut arguments = generate.to_vec();
     let prompt = "a b c d e f g h ".repeat(20);
-    (arguments[4], arguments[6]) = (&prompt, "4");
+    arguments[4] = &prompt;
+    arguments[6] = "4";
     arguments.extend(["--nodes", "3", "--kv-tokens-per-node", "128"]);
     let counted = ranges(&gpu, &arguments);
     assert!(counted["exchange"] > 0 && counted["open"] == 0, "{counted:?}");

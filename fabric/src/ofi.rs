@@ -413,7 +413,8 @@ impl Transport for OfiTransport {
         let mut timeout = self.connections.prepare_to_sleep(timeout)?;
         if !self.watch_endpoints()? {
             if self.idle_waits == 0 {
-                (self.idle_waits, self.idle_since) = (1, Instant::now());
+                self.idle_waits = 1;
+                self.idle_since = Instant::now();
             }
             if self.idle_since.elapsed() < SPIN {
                 std::thread::yield_now();

@@ -92,7 +92,8 @@ impl Poller {
 
     /// Records that the deadlines are being checked, and returns the current time.
     pub fn begin_check(&mut self) -> Instant {
-        (self.last_check, self.must_check) = (Instant::now(), false);
+        self.last_check = Instant::now();
+        self.must_check = false;
         self.last_check
     }
 

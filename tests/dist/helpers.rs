@@ -106,7 +106,8 @@ fn idle_engines_compute_a_prompt_together_with_shared_and_packed_kv_layers() {
     for name in ["gemma4-e", "gemma4-moe"] {
         let dir = tempfile::tempdir().unwrap();
         let mut files = models.iter().find(|model| model.name == name).unwrap().open(dir.path(), DType::F32);
-        (files.config.max_positions, files.config.extras.keeps_all_kv) = (CONTEXT, true);
+        files.config.max_positions = CONTEXT;
+        files.config.extras.keeps_all_kv = true;
         same_as_one_node(&files, FabricChoice::Shm, KvDtype::F32, 1e-3);
     }
 }
@@ -169,7 +170,8 @@ fn helpers_compute_the_logprobs_of_their_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let files = golden(name, dir.path());
         let mut request = greedy(prompt(1, PROMPT), 1);
-        (request.prompt_logprobs, request.sampling.logprobs) = (true, Some(2));
+        request.prompt_logprobs = true;
+        request.sampling.logprobs = Some(2);
         let [(expected, _), (found, helped)] = [alone, with_two_helpers].map(|setup| {
             let cluster = setup(FabricChoice::Shm, KvDtype::F32).start(&files);
             cluster.await_all_ledgers();

@@ -291,7 +291,8 @@ fn an_unresponsive_creditor_is_replaced_and_frees_its_loans_on_return() {
     for (fabric, name) in [(FabricChoice::Shm, "shm"), (FabricChoice::Tcp, "tcp")] {
         let mut setup = Setup::new(fabric, KvDtype::F32, &[512]);
         // Without migration, the KV stays at the lender that is stopped.
-        (setup.tuning.deadline, setup.move_blocks) = (Duration::from_millis(300), 0);
+        setup.tuning.deadline = Duration::from_millis(300);
+        setup.move_blocks = 0;
         let cluster = setup.start(&files);
         let block = files.config.kv_shape(16, KvDtype::F32).block_bytes();
         let others = || -> Vec<(String, u32)> {

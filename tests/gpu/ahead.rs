@@ -108,9 +108,13 @@ pub fn tokens(settings: &Settings) -> Result<String, String> {
     for &fabric in &fabrics {
         let mut generate = |is_on: bool| -> Result<Vec<u32>, String> {
             let mut setup = Setup::new(fabric, KvDtype::Bf16, &[POOL_TOKENS; 2]);
-            (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
+            setup.device = settings.device;
+            setup.device_lends = true;
+            setup.taps = false;
             // Without migration, both runs divide the keys in the same way.
-            (setup.chunk, setup.sequences, setup.move_blocks) = (48, 8, 0);
+            setup.chunk = 48;
+            setup.sequences = 8;
+            setup.move_blocks = 0;
             setup.tuning.gate_timeout = PATIENCE;
             if !is_on {
                 setup.gpu_features = setup.gpu_features & WITHOUT;

@@ -103,9 +103,13 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     let checkpoint = Model::first_or_fused(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
     let mut setup = Setup::new(fabric, KvDtype::Bf16, &[POOL_TOKENS; 3]);
-    (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
+    setup.device = settings.device;
+    setup.device_lends = true;
+    setup.taps = false;
     // Without migration, borrowed rBlocks stay borrowed.
-    (setup.chunk, setup.sequences, setup.move_blocks) = (48, 8, 0);
+    setup.chunk = 48;
+    setup.sequences = 8;
+    setup.move_blocks = 0;
     let cluster = setup.start(&checkpoint.files);
     let engines: Vec<&Instance> = std::iter::once(&cluster.node).chain(&cluster.lenders).collect();
     // The first request may finish before the last one borrows; the round is then repeated.

@@ -390,7 +390,9 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
                 "{shape:?}, {kv:?}, window {window:?}, {seqs:?}: o differs by {error}, lse by {lse_error}"
             ));
         }
-        (worst, worst_lse, count) = (worst.max(error), worst_lse.max(lse_error), count + 1);
+        worst = worst.max(error);
+        worst_lse = worst_lse.max(lse_error);
+        count = count + 1;
     }
     Ok(format!("{count} random layers, o within {worst:.1e} of the separate kernels, lse within {worst_lse:.1e}"))
 }

@@ -76,8 +76,11 @@ fn home_over(settings: &Settings, fabric: FabricChoice) -> Result<String, String
     condition(&mut files);
     let request = |max_tokens| greedy(prompt(1, PROMPT_TOKENS), max_tokens);
     let mut setup = Setup::new(fabric, KvDtype::Bf16, &[POOL_TOKENS]);
-    (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
-    (setup.chunk, setup.sequences) = (48, 8);
+    setup.device = settings.device;
+    setup.device_lends = true;
+    setup.taps = false;
+    setup.chunk = 48;
+    setup.sequences = 8;
     let single = setup.start(&files);
     // Timing starts after the first tokens, whose steps capture CUDA graphs.
     let mut started = Instant::now();

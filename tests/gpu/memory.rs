@@ -27,7 +27,9 @@ pub fn pool_fills_the_gpu(settings: &Settings) -> Result<String, String> {
     });
     let files = model_of(dir.path(), wide, DType::Bf16);
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[16]);
-    (setup.device, setup.whole_device, setup.taps) = (settings.device, true, false);
+    setup.device = settings.device;
+    setup.whole_device = true;
+    setup.taps = false;
     let cluster = setup.start_by(&files, Instance::engine).map_err(|e| e.to_string())?;
     let pool = cluster.node.pool().map_or(0, |pool| pool.shape().block_bytes() * pool.blocks() as usize);
     let at_start = free()?;

@@ -154,7 +154,9 @@ impl Model {
 pub fn condition(files: &mut ModelFiles) {
     let config = &mut files.config;
     if let Some(mixture) = &mut config.mixture {
-        (mixture.routing.chosen, mixture.routing.groups, mixture.hashed_layers) = (mixture.experts, None, 0);
+        mixture.routing.chosen = mixture.experts;
+        mixture.routing.groups = None;
+        mixture.hashed_layers = 0;
     }
     if config.delta_shape().is_some() {
         config.extras.norm_offset = 0.0;

@@ -296,7 +296,9 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
                     case.kv, case.seqs
                 ));
             }
-            (worst, worst_lse, count) = (worst.max(error), worst_lse.max(lse_error), count + 1);
+            worst = worst.max(error);
+            worst_lse = worst_lse.max(lse_error);
+            count = count + 1;
         }
     }
     Ok(format!("{count} random cases, o within {worst:.1e} of the CPU, lse within {worst_lse:.1e}"))

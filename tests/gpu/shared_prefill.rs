@@ -30,8 +30,12 @@ pub fn shared(settings: &Settings) -> Result<String, String> {
     condition(&mut files);
     let mut reference = Reference::new(&files, KvDtype::Bf16)?;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[CONTEXT_TOKENS; 3]);
-    (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
-    (setup.chunk, setup.sequences, setup.share_prompts) = (48, 8, SharePrompts::From(PROMPT_TOKENS / 2));
+    setup.device = settings.device;
+    setup.device_lends = true;
+    setup.taps = false;
+    setup.chunk = 48;
+    setup.sequences = 8;
+    setup.share_prompts = SharePrompts::From(PROMPT_TOKENS / 2);
     let cluster = setup.start(&files);
     cluster.await_all_ledgers();
     let rows = |lender: &Instance| lender.creditor_stats().rows.load(Ordering::Relaxed);

@@ -38,7 +38,9 @@ pub fn many_requests(settings: &Settings) -> Result<String, String> {
     distkv_model::synth::synth_to(dir.path(), &config, 7, DType::Bf16).map_err(|e| e.to_string())?;
     let files = distkv_model::load::open(dir.path()).map_err(|e| e.to_string())?;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[200_000]);
-    (setup.device, setup.chunk, setup.sequences) = (settings.device, 2048, 256);
+    setup.device = settings.device;
+    setup.chunk = 2048;
+    setup.sequences = 256;
     setup.taps = false;
     let cluster = setup.start(&files);
     let deadline = Instant::now() + Duration::from_secs(settings.seconds);

@@ -324,7 +324,9 @@ fn drafts_with_borrowed_kv_and_after_the_loss_of_a_creditor_equal_those_of_a_pla
         // Drafts need a second state. It must fit beside the growing index keys, into the quarter of the pool that a
         // borrowing request leaves free.
         if files.config.has_state() && files.config.index_shape().is_some() {
-            (files.config.max_positions, length, pools) = (1280, 1000, [1024; 3]);
+            files.config.max_positions = 1280;
+            length = 1000;
+            pools = [1024; 3];
         }
         let prompt = prompt(1, length);
         let plain = Drafting::plain(&files);

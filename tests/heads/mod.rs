@@ -97,7 +97,8 @@ pub fn narrow(mut config: Value, seed: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     config["tie_word_embeddings"] = false.into();
     let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
-    (text["tie_word_embeddings"], text["max_position_embeddings"]) = (false.into(), 2048.into());
+    text["tie_word_embeddings"] = false.into();
+    text["max_position_embeddings"] = 2048.into();
     let vocab = text["vocab_size"].as_u64().unwrap() as usize;
     synth_to(dir.path(), &config, seed, DType::F32).unwrap();
     write_tokenizer(dir.path(), vocab).unwrap();

@@ -258,7 +258,9 @@ fn a_stored_response_at_a_silent_node_is_unavailable_rather_than_missing() {
 #[test]
 fn a_continued_response_keeps_its_ids_and_its_numbering() {
     let mut body = without_prompt(request("large", TOKENS));
-    (body["temperature"], body["seed"], body["ignore_eos"]) = (1.into(), 7.into(), true.into());
+    body["temperature"] = 1.into();
+    body["seed"] = 7.into();
+    body["ignore_eos"] = true.into();
     let (seen, survivor, _case) = interrupted("/v1/responses", &body, Signal::KILL);
     assert!(seen.iter().enumerate().all(|(index, event)| event["sequence_number"] == index));
     assert_eq!(seen.last().unwrap()["response"]["usage"]["output_tokens"], TOKENS);

@@ -90,7 +90,8 @@ fn the_choices_of_a_request_spread_over_the_instances_and_their_latencies_count_
     let front = case.front(&first, "a*");
     let mut body = request("a", 300);
     until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
-    (body["n"], body["stop"]) = (12.into(), json!(["never"]));
+    body["n"] = 12.into();
+    body["stop"] = json!(["never"]);
     let choices = front.post(&body).1["choices"].take();
     assert_eq!(
         Value::from(vec![choices[0]["text"].clone(); 12]),

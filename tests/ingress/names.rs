@@ -226,7 +226,9 @@ mod long {
         assert_eq!(node.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
         let front = case.front(&node, "a* tuned*");
         let mut body = request("tuned", 900);
-        (body["n"], body["logprobs"], body["stream"]) = (32.into(), 20.into(), true.into());
+        body["n"] = 32.into();
+        body["logprobs"] = 20.into();
+        body["stream"] = true.into();
         let mut socket = front.open("POST", "/v1/completions", &body.to_string());
         let mut text = String::new();
         until("all choices to be held", || front.requests("held") == 32 && node.busy() == 0);

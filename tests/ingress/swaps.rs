@@ -172,7 +172,9 @@ fn a_client_that_does_not_read_its_stream_cannot_keep_a_model_resident() {
     let case = Case::new();
     let node = case.node("ab", None, &["--drain-seconds", "1"]);
     let mut body = request("a", 4000);
-    (body["stream"], body["logprobs"], body["n"]) = (true.into(), 20.into(), 8.into());
+    body["stream"] = true.into();
+    body["logprobs"] = 20.into();
+    body["n"] = 8.into();
     let mut socket = TcpStream::connect(&node.http).unwrap();
     let body = body.to_string();
     write!(socket, "POST /v1/completions HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();

@@ -128,7 +128,8 @@ fn a_field_that_another_server_would_act_on_is_refused_on_every_route_unless_it_
         let [refused, accepted] = [on, off].map(|value| {
             let mut body = body.clone();
             let fields = if body["token_ids"].is_null() { &mut body } else { &mut body["sampling_params"] };
-            (fields[field], fields["repeat_penalty"]) = (value.clone(), 1.1.into());
+            fields[field] = value.clone();
+            fields["repeat_penalty"] = 1.1.into();
             server.post(route, &body)
         });
         assert!(refused.status == 400 && refused.body.contains(field), "{route} {field}: {}", refused.body);

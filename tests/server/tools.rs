@@ -179,7 +179,8 @@ fn responses_api_follows_openais_format() {
 
     // A custom tool receives free-form text.
     let tool = json!({"type": "custom", "name": "weather", "description": "of a city"});
-    (body["tools"], body["stream"]) = (json!([tool]), json!(false));
+    body["tools"] = json!([tool]);
+    body["stream"] = json!(false);
     body["input"] = json!([{"role": "user", "content": "Hi"},
         {"type": "custom_tool_call", "call_id": "c1", "name": "weather", "input": "Paris"},
         {"type": "custom_tool_call_output", "call_id": "c1", "output": "grey"}]);

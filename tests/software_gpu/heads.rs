@@ -48,7 +48,8 @@ mod long {
         let mut config = with_head("gemma4").config;
         let mut assistant = assistant_config("gemma4");
         for config in [&mut config, &mut assistant["text_config"]] {
-            (config["num_key_value_heads"], config["global_head_dim"]) = (1.into(), 128.into());
+            config["num_key_value_heads"] = 1.into();
+            config["global_head_dim"] = 128.into();
         }
         assistant["text_config"]["num_attention_heads"] = 2.into();
         let dir = narrow(config, 1);

@@ -183,7 +183,8 @@ impl LayerKernels for CudaDevice {
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
-        (self.gathered, out.deferred_norm) = (true, None);
+        self.gathered = true;
+        out.deferred_norm = None;
         let rows = self.graphs.capturing_rows().unwrap_or(rows.len());
         self.try_launch(|d| d.rows.gather(&d.stream, &d.metadata, d.counts(), rows, x, out));
     }
@@ -378,7 +379,8 @@ impl MixerKernels for CudaDevice {
             }
             if let Some(step) = &mut d.short {
                 // `begin` selects that kernel only if every query scaling factor is 1.
-                (step.rope, step.norms) = (rope, NormAddresses::new(shape, norms));
+                step.rope = rope;
+                step.norms = NormAddresses::new(shape, norms);
                 return Ok(());
             }
             d.rows.rope_append(

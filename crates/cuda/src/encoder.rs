@@ -57,7 +57,9 @@ impl CudaDevice {
     }
 
     fn upload_batch(&mut self, batch: &PackedBatch) -> Result<()> {
-        (self.failed, self.gathered, self.short) = (None, false, None);
+        self.failed = None;
+        self.gathered = false;
+        self.short = None;
         self.context.deferred_free().free_pending();
         let state = self.encoder.as_mut().expect("the encoder's scratch space is reserved");
         let rows = batch.rows.iter().map(|row| [row.token, row.position, row.token_type]);

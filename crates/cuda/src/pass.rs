@@ -19,7 +19,9 @@ impl CudaDevice {
         lanes: &[LaneRows<'_>],
     ) -> Result<Pass> {
         self.kv_loads = self.overlaps.take();
-        (self.failed, self.gathered, self.is_head_step) = (None, false, step.head.kind != StepKind::Model);
+        self.failed = None;
+        self.gathered = false;
+        self.is_head_step = step.head.kind != StepKind::Model;
         self.is_timed = matches!(step.head.kind, StepKind::Model | StepKind::Outputs);
         self.attention.begin();
         self.row_plans.begin();
@@ -98,7 +100,8 @@ impl CudaDevice {
             return Ok(Pass::Replayed);
         }
         if state != GraphState::Unsuitable {
-            (rows, logits) = (padded, padded);
+            rows = padded;
+            logits = padded;
             if seq_rows > 1 {
                 self.step.generalize(padded);
             }
@@ -156,7 +159,8 @@ impl CudaDevice {
             self.graphs.clear();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
-        (self.metadata, self.short) = (self.step.addresses(self.info.rows, self.info.seqs), None);
+        self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
+        self.short = None;
         Ok(())
     }
 }

@@ -59,7 +59,8 @@ impl Images {
     /// A half's rows are staged before its first layer. No kernel of the step waits for a creditor by then.
     pub fn switch(&mut self, stream: &Stream, half: usize, images: &StepImages) -> Result<()> {
         let is_new = half >= self.begun;
-        (self.half, self.begun) = (half, self.begun.max(half + 1));
+        self.half = half;
+        self.begun = self.begun.max(half + 1);
         if is_new && !images.rows.is_empty() { self.stage(stream, images) } else { Ok(()) }
     }
 

@@ -294,7 +294,8 @@ pub(super) fn with_retries<T>(progress: impl Fn() -> u64, mut attempt: impl FnMu
             Err(error) => error,
         };
         if progress() != before {
-            (failures, paused) = (0, Duration::ZERO);
+            failures = 0;
+            paused = Duration::ZERO;
         }
         if let Some(limit) = error.downcast_ref::<RateLimited>() {
             // The extra second covers the server's rounding. Without advice, the delay doubles up to a minute.

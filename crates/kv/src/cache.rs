@@ -242,7 +242,8 @@ impl PrefixCache {
         }
         self.by_hash.insert(name.hash, block.index);
         let slot = &mut self.slots[block.index as usize];
-        (slot.name, slot.generation) = (Some(name), block.generation);
+        slot.name = Some(name);
+        slot.generation = block.generation;
         self.segments.add(name.segment);
         true
     }
@@ -450,7 +451,10 @@ impl PrefixCache {
     fn link(&mut self, queue: Queue, index: BlockIndex, older: BlockIndex, newer: BlockIndex) {
         let slot = &mut self.slots[index as usize];
         debug_assert!(slot.queue.is_none() && slot.name.is_some());
-        (slot.queue, slot.epoch, slot.older, slot.newer) = (Some(queue), self.epoch, older, newer);
+        slot.queue = Some(queue);
+        slot.epoch = self.epoch;
+        slot.older = older;
+        slot.newer = newer;
         let list = &mut self.lists[queue as usize];
         *self.slots.get_mut(older as usize).map_or(&mut list.oldest, |slot| &mut slot.newer) = index;
         *self.slots.get_mut(newer as usize).map_or(&mut list.newest, |slot| &mut slot.older) = index;

@@ -340,13 +340,18 @@ impl LayerGroups {
     pub fn with_entries(mut self, ratio: impl Fn(usize) -> usize) -> Self {
         let mut last_ratio = 0;
         let mut next_member = 0;
-        (self.pool_layers, self.members) = (0, vec![0; self.layers.len()]);
+        self.pool_layers = 0;
+        self.members = vec![0; self.layers.len()];
         for (layer, (attention, kv)) in self.layers.iter_mut().enumerate() {
             let Some(attention) = attention else { continue };
             if ratio(layer) != last_ratio || next_member == last_ratio {
-                (self.pool_layers, last_ratio, next_member) = (self.pool_layers + 1, ratio(layer), 0);
+                self.pool_layers = self.pool_layers + 1;
+                last_ratio = ratio(layer);
+                next_member = 0;
             }
-            (attention.kv, kv.index, self.members[layer]) = (self.pool_layers - 1, self.pool_layers - 1, next_member);
+            attention.kv = self.pool_layers - 1;
+            kv.index = self.pool_layers - 1;
+            self.members[layer] = next_member;
             next_member += 1;
         }
         self

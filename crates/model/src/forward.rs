@@ -110,7 +110,10 @@ impl<D: Device> Weights<D> {
 
     /// Drops all matrices. No step may run on what remains.
     pub fn clear(&mut self) {
-        (self.embedding, self.inputs, self.lm_head, self.head) = (None, None, None, None);
+        self.embedding = None;
+        self.inputs = None;
+        self.lm_head = None;
+        self.head = None;
         self.final_reader = None;
         self.layers.clear();
     }

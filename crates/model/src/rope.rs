@@ -113,7 +113,8 @@ pub fn resolve(theta: f64, head_dim: usize, scaling: &RopeScaling, interleaved: 
             let mut start = dimension(beta_fast);
             let mut end = dimension(beta_slow);
             if truncate {
-                (start, end) = (start.floor(), end.ceil());
+                start = start.floor();
+                end = end.ceil();
             }
             let start = start.max(0.0);
             let mut end = end.min(dim - 1.0);

@@ -321,7 +321,8 @@ impl<D: Device> Transformer<D> {
         let local_groups = std::mem::replace(&mut self.local_groups, groups);
         self.is_alone = true;
         let result = run(device, self);
-        (self.local_groups, self.is_alone) = (local_groups, false);
+        self.local_groups = local_groups;
+        self.is_alone = false;
         device.forget_graphs().map(|()| result)
     }
 

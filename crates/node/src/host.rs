@@ -76,7 +76,8 @@ impl ModelHost {
     /// Replaces the list. Each model is marked if it is new or has changed. A new one gets the next index.
     pub(crate) fn relist(&self, models: impl Iterator<Item = (OwnModel, PackedDescription, bool)>) {
         let mut inner = self.lock();
-        (inner.list, inner.listing) = (Vec::new(), None);
+        inner.list = Vec::new();
+        inner.listing = None;
         for (own, packed, has_changed) in models {
             let id = ModelId::of(&self.key, &own.names[0]);
             let own = Arc::new(own);
@@ -287,7 +288,9 @@ impl Inner {
                     .zip(state.as_ref())
                     .into_iter()
                     .for_each(|(at, it)| _ = latest.keeper.merge(at, it));
-                (latest.facts, latest.observed, self.listing) = (facts, state, None);
+                latest.facts = facts;
+                latest.observed = state;
+                self.listing = None;
             }
         }
     }

@@ -42,7 +42,9 @@ impl Timings {
 
     /// For a runner, at which the choice may have waited elsewhere, and may have got this many `tokens`.
     pub(crate) fn resuming(mut self, tokens: usize) -> Self {
-        (self.submitted, self.tokens, self.resumed) = (self.arrived, tokens, tokens);
+        self.submitted = self.arrived;
+        self.tokens = tokens;
+        self.resumed = tokens;
         self
     }
 

@@ -164,7 +164,8 @@ impl CacheAffinity {
             let is_resident = is_resident(s, tiers);
             let rank = (!is_resident || s.footprint() > available, s.tokens.len() - cached);
             if at == 0 || is_resident && rank < best_rank {
-                (best, best_rank) = (at, rank);
+                best = at;
+                best_rank = rank;
             }
             let deadline = s.precedence.held_back_at.unwrap_or(self.now) + patience(s, cached, locator);
             if deadline <= self.now {

@@ -93,7 +93,8 @@ impl Batch {
         self.runs.clear();
         self.decoding = 0;
         self.logit_rows.clear();
-        (self.device_scores, self.later_rows) = (0, 0);
+        self.device_scores = 0;
+        self.later_rows = 0;
         self.local_groups.iter_mut().for_each(GroupInput::clear);
         self.images = StepImages::default();
         self.adapters.clear();
@@ -102,7 +103,8 @@ impl Batch {
         self.head_steps.clear();
         self.items.clear();
         self.writes.clear();
-        (self.turn, self.halves) = (None, None);
+        self.turn = None;
+        self.halves = None;
     }
 
     pub fn prompt_work(&self) -> PromptWork {

@@ -321,7 +321,8 @@ impl Batcher {
         if self.has_slack(batch, admitted) {
             self.add_background_decodes(batch, admitted, memory);
         }
-        (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
+        batch.decoding = batch.tokens.len() as u32;
+        self.decodes = ready;
     }
 
     /// How many of the `ready` decodes a step takes: at most an equal share of all, and few enough to leave some for

@@ -88,7 +88,10 @@ impl BlockMap {
             }
             self.local.release(index, names.get(index), cache);
         }
-        (self.committed, self.pending_spills, self.quota, self.gave_up_replica) = (0, 0, 0, false);
+        self.committed = 0;
+        self.pending_spills = 0;
+        self.quota = 0;
+        self.gave_up_replica = false;
         self.helper_shares.clear();
         assert!(self.is_empty(), "a layer group has kept blocks");
         loans

@@ -262,7 +262,8 @@ impl BlockTable {
 
     pub(super) fn begin_with(&mut self, stem: Arc<Stem>) {
         assert!(self.stem.is_none() && self.slots.is_empty(), "the sequence has blocks already");
-        (self.local, self.held) = (stem.blocks().len(), stem.blocks().len());
+        self.local = stem.blocks().len();
+        self.held = stem.blocks().len();
         self.stem = Some(stem);
     }
 
@@ -444,7 +445,8 @@ impl BlockTable {
         let first = self.shared();
         let loans = std::mem::take(&mut self.loans);
         let stem = self.stem.take().and_then(Stem::leave).unwrap_or_default().into_iter().map(Some);
-        (self.local, self.held) = (0, 0);
+        self.local = 0;
+        self.held = 0;
         Cleared { first, blocks: stem.chain(self.slots.drain(..).map(|slot| slot.local)).collect(), loans }
     }
 

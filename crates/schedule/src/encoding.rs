@@ -129,7 +129,8 @@ impl EncoderQueue {
         let newcomer = || Tenant { rows: fewest.unwrap_or(0), ..Tenant::default() };
         let tenant = self.tenants.entry(flow.tenant).or_insert_with(newcomer);
         let (count, finish) = tenant.requests.entry(flow.request).or_default();
-        (*count, *finish) = (*count + 1, tenant.clock.max(*finish) + rows);
+        *count = *count + 1;
+        *finish = tenant.clock.max(*finish) + rows;
         let rank = Rank { priority: flow.priority, finish: *finish, arrived_us: flow.arrived_us, job };
         tenant.jobs.insert(rank);
         self.jobs.insert(job, Job { flow, rank, lengths, next: 0, since: now });
@@ -168,11 +169,14 @@ impl EncoderQueue {
             if inputs == self.limits.inputs || inputs > 0 && step.rows + rows as usize > max_rows {
                 break;
             }
-            (inputs, step.rows, step.pairs) = (inputs + 1, step.rows + rows as usize, step.pairs + pairs);
+            inputs = inputs + 1;
+            step.rows = step.rows + rows as usize;
+            step.pairs = step.pairs + pairs;
             self.backlog = (self.backlog.0 - rows, self.backlog.1 - pairs);
             tenant.rows += rows;
             tenant.clock += rows.div_ceil(tenant.requests.len() as u64);
-            (job.next, job.since) = (job.next + 1, now);
+            job.next = job.next + 1;
+            job.since = now;
             let end = job.next;
             let is_last = job.next == job.lengths.len();
             match step.items.iter_mut().rfind(|item| item.job == id) {

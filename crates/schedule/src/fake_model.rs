@@ -644,8 +644,10 @@ pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>
     let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
     let mode = Mode { batch_invariant: groups.count() > 0 && seed.is_multiple_of(11), ..world.scheduler.memory.mode };
     world.scheduler = world.scheduler.with_mode(mode);
-    (world.slow, world.images) = (chance.random_bool(0.5), images);
-    (world.ahead, world.speculates) = (seed % 4 > 1, seed % 5 > 2);
+    world.slow = chance.random_bool(0.5);
+    world.images = images;
+    world.ahead = seed % 4 > 1;
+    world.speculates = seed % 5 > 2;
     world.late_masks = if seed % 7 == 6 { 0.2 } else { 0.0 };
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
     let rate = [0.0, 0.02, 0.1, 0.3][chance.random_range(0..4)];
@@ -683,7 +685,9 @@ pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = [40, 200][chance.random_range(0..2)] + 8 * local_blocks(groups);
     let mut world = World::with_groups(seed, blocks as u32, &[30, 30], 1, groups);
-    (world.slow, world.ahead, world.planned) = (chance.random_bool(0.3), seed.is_multiple_of(2), 0.1);
+    world.slow = chance.random_bool(0.3);
+    world.ahead = seed.is_multiple_of(2);
+    world.planned = 0.1;
     let rate = [0.0, 0.05][chance.random_range(0..2)];
     for id in 1..=24 {
         // Later arrivals tend to have the better claim.

@@ -154,7 +154,8 @@ impl Batch {
         for (drafted, &token) in self.head_steps[index].items.iter().zip(tokens) {
             let item = items.find(|item| item.seq == drafted.seq).expect("both steps have the same order");
             let row = item.rows.end as usize - 1 - item.proposal.len() + depth;
-            (item.proposal[depth], self.tokens[row + 1]) = (token, token);
+            item.proposal[depth] = token;
+            self.tokens[row + 1] = token;
             if !self.head.next_tokens.is_empty() {
                 self.head.next_tokens[row] = token;
             }

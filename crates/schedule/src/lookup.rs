@@ -86,7 +86,8 @@ impl Lookup {
         let mut left = tokens as u64;
         for tier in [&mut hits.pinned, &mut hits.local, &mut hits.peer, &mut hits.disk, &mut hits.host] {
             let lost = tier.tokens.min(left);
-            (tier.tokens, left) = (tier.tokens - lost, left - lost);
+            tier.tokens = tier.tokens - lost;
+            left = left - lost;
         }
     }
 
@@ -110,7 +111,8 @@ impl Lookup {
 
     /// The sequence has a step, so a later lookup starts without a limit.
     pub(super) fn lift_limit(&mut self) {
-        (self.reuse_limit, self.guesses) = (usize::MAX, 0);
+        self.reuse_limit = usize::MAX;
+        self.guesses = 0;
     }
 
     /// Returns the hits, unless they have been taken already. A resumed request may find more than its `prompt_len`.
@@ -120,14 +122,16 @@ impl Lookup {
         self.cached_tokens = prompt_len.min(all.iter().map(|tier| tier.tokens as usize).sum());
         for (tier, loaded) in [&mut hits.host, &mut hits.disk, &mut hits.peer].into_iter().zip(self.loaded) {
             let tokens = loaded.min(hits.local.tokens);
-            (tier.tokens, hits.local.tokens) = (tier.tokens + tokens, hits.local.tokens - tokens);
+            tier.tokens = tier.tokens + tokens;
+            hits.local.tokens = hits.local.tokens - tokens;
         }
         Some(hits)
     }
 
     /// Undoes a lookup. The next is likely to find `expected` tokens.
     pub(super) fn reset(&mut self, expected: usize) {
-        (self.plan, self.expected) = (None, expected);
+        self.plan = None;
+        self.expected = expected;
         if let Some(hits) = &mut self.hits {
             **hits = CacheStats::default();
         }

@@ -121,7 +121,8 @@ impl Market {
         for (offer, share) in shares.iter().filter_map(|(pool, share)| Some((self.offer(*pool)?, share))) {
             let most = self.top_k.map_or(f64::INFINITY, |keys| keys as f64 * share.rows);
             let ns = offer.reply_ns(share.rows, share.keys.min(most)) + offer.rates.pair_ns * share.pairs.min(most);
-            (slowest_ns, local_keys) = (ns.max(slowest_ns), local_keys - share.keys);
+            slowest_ns = ns.max(slowest_ns);
+            local_keys = local_keys - share.keys;
         }
         match self.top_k {
             None => (slowest_ns.max(self.own.key_ns * local_keys) - all_local_ns).max(0.0),
@@ -397,8 +398,10 @@ impl<'a> Forecast<'a> {
         for (offer, share) in placement.shares.iter().filter_map(|(pool, it)| Some((self.market.offer(*pool)?, it))) {
             let rows = share.rows.min(batch);
             let ns = caution * parts * offer.reply_ns(rows / parts, selected * share.keys / parts);
-            (slowest_ns, total_ns) = (ns.max(slowest_ns), total_ns + ns);
-            (local_keys, rent) = (local_keys - share.keys, rent + offer.rent * selected * share.keys);
+            slowest_ns = ns.max(slowest_ns);
+            total_ns = total_ns + ns;
+            local_keys = local_keys - share.keys;
+            rent = rent + offer.rent * selected * share.keys;
         }
         let attention_ns = match top_k {
             // The device and the creditors attend in parallel.
@@ -431,7 +434,8 @@ impl Placement {
             placement.room -= growth;
             for (creditor, blocks) in held.remote.iter().filter(|(_, blocks)| **blocks > 0) {
                 let share = placement.shares.entry(*creditor).or_default();
-                (share.rows, share.keys) = (share.rows + 1.0, share.keys + f64::from(*blocks) * block_tokens);
+                share.rows = share.rows + 1.0;
+                share.keys = share.keys + f64::from(*blocks) * block_tokens;
             }
         }
         placement

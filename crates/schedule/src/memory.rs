@@ -68,13 +68,16 @@ impl Memory {
 
     pub fn report(&mut self, new: Lendable) {
         let new = if self.mode.local_only { Lendable::default() } else { new };
-        (self.cluster, self.reported, self.prefers_pausing) = (new.clone(), new, false);
+        self.cluster = new.clone();
+        self.reported = new;
+        self.prefers_pausing = false;
         self.reports += 1;
     }
 
     /// Stops borrowing until the report that this requests.
     pub fn distrust_report(&mut self) {
-        (self.cluster.free, self.cluster.host_free) = (0, 0);
+        self.cluster.free = 0;
+        self.cluster.host_free = 0;
         self.cluster.market.offers.iter_mut().for_each(|offer| offer.blocks = 0);
         self.actions.push(Action::RequestReport);
     }

@@ -128,7 +128,8 @@ impl Progress {
             return 0;
         }
         if !fills_gap {
-            (self.scheduled, self.open) = (tokens.end, leaves_open.then_some(0));
+            self.scheduled = tokens.end;
+            self.open = leaves_open.then_some(0);
             return self.restarted_at.min(tokens.end).saturating_sub(tokens.start);
         }
         let repeated = self.lost_tokens.min(tokens.len());
@@ -143,7 +144,8 @@ impl Progress {
         // The step has saved the rows of the newest token and of the proposal, of which only the first was scheduled.
         self.replay_saved = self.open.and(replay_end).and(accepted).map(|accepted| accepted as u32);
         self.open = self.open.and(scheduled.checked_sub(self.scheduled)).map(|accepted| accepted as u32);
-        (self.scheduled, self.replay_end) = (scheduled, replay_end.unwrap_or(self.replay_end));
+        self.scheduled = scheduled;
+        self.replay_end = replay_end.unwrap_or(self.replay_end);
     }
 
     pub(super) fn undo_step(&mut self) {

@@ -107,7 +107,8 @@ impl Scheduler {
     /// Call this before any sequence is added.
     pub fn with_mode(mut self, mode: Mode) -> Self {
         assert!(mode.stages > 0, "an instance has at least one stage");
-        (self.memory.mode, self.batcher.chunk.stages) = (mode, mode.stages);
+        self.memory.mode = mode;
+        self.batcher.chunk.stages = mode.stages;
         self.batcher.timer.attention_rows = if planted(Bug::TinyChunks) { 1 } else { mode.attention_rows };
         self.naming.has_head = mode.head == Some(HeadKind::OwnKv);
         if mode.local_only {

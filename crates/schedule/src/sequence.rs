@@ -230,8 +230,11 @@ impl Sequence {
         assert!(self.blocks.is_empty(), "a queued sequence holds nothing");
         self.lookup.reset(self.progress.scheduled() - self.progress.gaps.tokens());
         self.progress.reset();
-        (self.state, self.pending, self.setback) = (State::Queued, None, Setback::default());
-        (self.precedence.backfill_of, self.images.ready) = (None, None);
+        self.state = State::Queued;
+        self.pending = None;
+        self.setback = Setback::default();
+        self.precedence.backfill_of = None;
+        self.images.ready = None;
     }
 
     pub fn pending(&self) -> Option<Pending> {
@@ -278,7 +281,8 @@ impl Sequence {
 
     /// The sequence has lost loans, some of which were `pinned`.
     pub(super) fn lose_memory(&mut self, pinned: bool) {
-        (self.setback.needs_replacement, self.setback.lost_pins) = (true, self.setback.lost_pins || pinned);
+        self.setback.needs_replacement = true;
+        self.setback.lost_pins = self.setback.lost_pins || pinned;
     }
 
     pub(super) fn needs_replacement(&self) -> bool {

@@ -131,7 +131,8 @@ impl StateTable {
             return false;
         }
         let blocks = checkpoint().map(|name| cache.pin(&name.hash).expect("the block was just found")).collect();
-        (self.completed, self.latest) = (names.len() * self.block_tokens, [Some(*last), None]);
+        self.completed = names.len() * self.block_tokens;
+        self.latest = [Some(*last), None];
         self.held.push_back(Held { tokens: self.completed, blocks, is_named: true });
         true
     }

@@ -107,7 +107,8 @@ impl WindowTable {
         }
         let pin = |name: BlockName| cache.pin(&name.hash).expect("the block was just found");
         self.blocks = self.names(&names[window.clone()]).map(pin).collect();
-        (self.first, self.named) = (window.start, window.end);
+        self.first = window.start;
+        self.named = window.end;
         true
     }
 
@@ -196,13 +197,15 @@ impl WindowTable {
             assert!(self.skipped.is_none(), "the previous turn is committed or cancelled");
             self.skipped =
                 Some(Skipped { first: self.first, named: self.named, blocks: std::mem::take(&mut self.blocks) });
-            (self.first, self.named) = (start, start);
+            self.first = start;
+            self.named = start;
         }
     }
 
     pub(super) fn cancel_turn(&mut self, cache: &mut PrefixCache) {
         if let Some(Skipped { first, named, blocks }) = self.skipped.take() {
-            (self.first, self.named) = (first, named);
+            self.first = first;
+            self.named = named;
             std::mem::replace(&mut self.blocks, blocks).into_iter().for_each(|block| cache.release(block));
         }
     }
@@ -229,7 +232,8 @@ impl WindowTable {
             self.names(std::slice::from_ref(name)).for_each(|name| _ = cache.touch(&name.hash));
         }
         if index == 0 {
-            (self.first, self.named) = (0, 0);
+            self.first = 0;
+            self.named = 0;
         }
     }
 

@@ -81,7 +81,8 @@ pub(super) async fn log(State(accounts): State<Option<Arc<Accounts>>>, mut reque
     parts.headers.extend(id);
     add_rate_limits(&entry.record, &mut parts.headers);
     if let Some(bytes) = body.size_hint().exact() {
-        (entry.bytes, entry.whole) = (bytes, true);
+        entry.bytes = bytes;
+        entry.whole = true;
         return Response::from_parts(parts, body);
     }
     let body = Body::from_stream(LoggedBody { body: body.into_data_stream(), entry });

@@ -186,7 +186,8 @@ impl Format {
             json!({"index": index, "embed_dtype": name, "endianness": endianness, "start": start, "end": end, "shape": shape})
         };
         let mut metadata = json!(summary);
-        (metadata["id"], metadata["created"]) = (json!(self.id), unix_time().into());
+        metadata["id"] = json!(self.id);
+        metadata["created"] = unix_time().into();
         metadata["data"] = (0..count).map(item).collect();
         let value = metadata.to_string().try_into();
         value.map(Some).map_err(|_| ApiError::field("request_id", "`request_id` cannot be part of a header"))

@@ -62,7 +62,8 @@ impl Config {
                 let link = if n > cost.host_instances as usize { cost.link_bytes_s } else { f64::INFINITY };
                 cost.disk_bytes_s = cost.bus_bytes_s.min(link);
                 config.store_blocks = setup.host_blocks.saturating_mul(n as u32);
-                (setup.host_blocks, setup.disk_blocks) = (0, 0);
+                setup.host_blocks = 0;
+                setup.disk_blocks = 0;
             }
             Baseline::RoutingOnly => config.shares_cache = false,
             Baseline::Static => {

@@ -121,7 +121,8 @@ pub(crate) fn search(
             found.report = report;
         }
         bracket.record(passed);
-        (found.speed, found.failed_at) = (bracket.passed, bracket.failed);
+        found.speed = bracket.passed;
+        found.failed_at = bracket.failed;
     }
     found
 }

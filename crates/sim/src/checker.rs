@@ -109,7 +109,9 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<NodeId, Stam
 fn without_demand(row: &Row) -> Row {
     let mut row = Row { stamp: Stamp { version: 0, ..row.stamp }, ..row.clone() };
     for resident in row.residency.iter_mut().flat_map(|row| &mut row.residents) {
-        (resident.left_ms, resident.hourly_requests, resident.occupancy) = (0, 0, 0);
+        resident.left_ms = 0;
+        resident.hourly_requests = 0;
+        resident.occupancy = 0;
     }
     row
 }

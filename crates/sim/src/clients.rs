@@ -59,7 +59,9 @@ pub struct ClientRequest {
 impl ClientRequest {
     /// The client has discarded its output, and will try again.
     pub fn reset(&mut self) {
-        (self.state, self.tokens, self.weights) = (State::Unassigned, 0, None);
+        self.state = State::Unassigned;
+        self.tokens = 0;
+        self.weights = None;
     }
 }
 
@@ -154,7 +156,9 @@ impl Clients {
             }
             if request.awaited == usize::MAX || self.window.as_ref().is_some_and(|(window, _)| arrival >= window.end) {
                 // It is never sent, nor are those that follow it.
-                (request.state, self.open, self.upcoming) = (State::Done, self.open - 1, self.upcoming - 1);
+                request.state = State::Done;
+                self.open = self.open - 1;
+                self.upcoming = self.upcoming - 1;
                 for later in std::mem::take(&mut request.followers) {
                     self.requests[later].awaited = usize::MAX;
                     followers.push(later);
@@ -163,7 +167,8 @@ impl Clients {
             }
             request.awaited -= 1;
             if request.awaited == 0 {
-                (request.arrived, jobs[next].at) = (arrival, arrival - self.start);
+                request.arrived = arrival;
+                jobs[next].at = arrival - self.start;
                 ready.push(next);
             }
         }
@@ -266,13 +271,15 @@ impl Clients {
         let begun = self.requests.iter().map(|request| request.arrived).min().unwrap_or_default();
         let seconds = self.last_completion.saturating_sub(begun).as_secs_f64();
         let rate = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
-        (report.unfinished, report.measured) = (self.open, self.ttft.len());
+        report.unfinished = self.open;
+        report.measured = self.ttft.len();
         report.seconds = seconds;
         report.tokens_s = rate(report.prompt_tokens + self.generated);
         report.generated_s = rate(self.generated);
         if let Some((window, [prompts, outputs])) = &self.window {
             let rate = |tokens: u64| tokens as f64 / (window.end - window.start).as_secs_f64();
-            (report.tokens_s, report.generated_s) = (rate(prompts + outputs), rate(*outputs));
+            report.tokens_s = rate(prompts + outputs);
+            report.generated_s = rate(*outputs);
         }
         let done = self
             .requests

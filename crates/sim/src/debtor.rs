@@ -290,8 +290,10 @@ impl Lanes for Debtor {
         });
         // The toy model attends to all keys, so no selection is sent.
         lanes.begin_step(self.now, parts.map(|part| RemotePart { held: Vec::new(), ..part }), writes);
-        (self.busy_until, self.first_half_time) = (Duration::ZERO, None);
-        (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
+        self.busy_until = Duration::ZERO;
+        self.first_half_time = None;
+        self.begun = self.now;
+        self.remote_time = Duration::from_nanos(remote_time as u64);
         self.execute_actions();
     }
 

@@ -130,7 +130,8 @@ impl Config {
         let models = Vec::from_iter((0..names).map(model));
         let bytes = rng.random_range(3 * pool..8 * pool) + models.last().map_or(0, |last| last.setup.cost.weight_bytes);
         let room = Room { max_resident: rng.random_range(1 + u8::from(!has_encoder)..=3), bytes };
-        (self.paths.names, self.paths.groups) = (names, Some(Groups { room, models, first_listed: 0 }));
+        self.paths.names = names;
+        self.paths.groups = Some(Groups { room, models, first_listed: 0 });
         self
     }
 

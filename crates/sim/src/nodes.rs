@@ -77,7 +77,8 @@ impl Config {
         let load = models.last().map_or(Duration::ZERO, |model| model.load);
         let groups = Some(Groups { room, models, first_listed: self.instances.min(1) });
         self.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
-        (self.instances, self.setup.cost) = (self.instances + nodes, on_one_host(self.setup.cost.clone()));
+        self.instances = self.instances + nodes;
+        self.setup.cost = on_one_host(self.setup.cost.clone());
     }
 
     /// No instance or resident model lends memory, so clients do not retry a request that is too long for its pool.

@@ -31,7 +31,8 @@ pub fn conversations(rng: &mut ChaCha8Rng, requests: usize, rate: f64, longest: 
         let prompt = match (rng.random_range(0..10), earlier) {
             (0, Some(_)) => {
                 let last = &jobs[jobs.len() - 1];
-                (gap, tenant) = (0.0, last.tenant);
+                gap = 0.0;
+                tenant = last.tenant;
                 last.text.clone()
             }
             (1 | 2, Some(job)) => {

@@ -236,7 +236,8 @@ impl Transfers {
             };
             let (ids, communicators) = open().map_err(|GpuError(reason)| Error::Lost(reason))?;
             greeting.extend(ids.iter().flat_map(|id| id.0));
-            (state.communicators, state.warmup) = (Some(communicators), Warmup::NotStarted);
+            state.communicators = Some(communicators);
+            state.warmup = Warmup::NotStarted;
         }
         self.peers.insert(peer, state);
         Ok(greeting)
@@ -259,7 +260,8 @@ impl Transfers {
         if self.queues.is_some() && !state.lacks_streams() {
             return None;
         }
-        (state.warmup, state.owes_notice) = (Warmup::Done, true);
+        state.warmup = Warmup::Done;
+        state.owes_notice = true;
         state.take_notice()
     }
 
@@ -544,7 +546,8 @@ impl Peer {
     /// The [`NO_GPU`] notice, if it is owed. The application may reply before the greeting with the token has arrived.
     fn take_notice(&mut self) -> Option<Vec<u8>> {
         let token = self.token.as_ref().filter(|_| self.owes_notice)?;
-        (self.owes_notice, self.offered_ids) = (false, None);
+        self.owes_notice = false;
+        self.offered_ids = None;
         Some([&token.0, NO_GPU].concat())
     }
 

@@ -369,7 +369,8 @@ impl Connection {
 
     /// Resets the send sequence number and the flow-control credits.
     pub fn reset_sequence(&mut self) {
-        (self.sent, self.credits) = (0, WINDOW);
+        self.sent = 0;
+        self.credits = WINDOW;
     }
 
     pub fn skip_a_window(&mut self) {

@@ -242,12 +242,15 @@ fn list(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Info>> {
     // SAFETY: `hints` is exclusively owned, and all its attribute structs are allocated.
     unsafe {
         let hints = &mut *hints.first.as_ptr();
-        (hints.caps, hints.mode) = (FI_MSG | FI_SEND | FI_RECV, FI_CONTEXT | FI_CONTEXT2);
+        hints.caps = FI_MSG | FI_SEND | FI_RECV;
+        hints.mode = FI_CONTEXT | FI_CONTEXT2;
         (*hints.ep_attr).r#type = FI_EP_RDM;
         (*hints.tx_attr).msg_order = FI_ORDER_SAS;
         (*hints.rx_attr).msg_order = FI_ORDER_SAS;
         let domain = &mut *hints.domain_attr;
-        (domain.threading, domain.resource_mgmt, domain.mr_mode) = (FI_THREAD_DOMAIN, FI_RM_ENABLED, MODES);
+        domain.threading = FI_THREAD_DOMAIN;
+        domain.resource_mgmt = FI_RM_ENABLED;
+        domain.mr_mode = MODES;
     }
     let mut found = null_mut();
     // SAFETY: the arguments live through the call.

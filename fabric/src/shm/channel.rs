@@ -254,7 +254,10 @@ mod tests {
     fn indices_wrap() {
         let (mut sender, mut receiver, link) = channel();
         let start = u32::MAX - 2 * ENTRIES;
-        (sender.tail, sender.head, receiver.head, receiver.published_head) = (start, start, start, start);
+        sender.tail = start;
+        sender.head = start;
+        receiver.head = start;
+        receiver.published_head = start;
         link.head(0).store(u64::from(start), Release);
         for i in 0..4 * ENTRIES {
             assert!(!receiver.is_ready());

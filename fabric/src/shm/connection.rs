@@ -159,7 +159,8 @@ impl Connection {
     /// not returned to the caller.
     fn fail(&mut self, error: Error) {
         self.queue.clear();
-        (self.queued, self.writes) = (0, 0);
+        self.queued = 0;
+        self.writes = 0;
         self.close_reason.get_or_insert(error);
     }
 

@@ -202,7 +202,8 @@ impl Connection {
     /// Moves the unconsumed bytes, at most one incomplete header or record, to the front of the buffer.
     fn compact(&mut self) {
         self.buffer.copy_within(self.start..self.end, self.align_offset);
-        (self.start, self.end) = (self.align_offset, self.align_offset + self.end - self.start);
+        self.end = self.align_offset + self.end - self.start;
+        self.start = self.align_offset;
     }
 
     /// Flushes the output, receives the available input and passes events to `sink`. An error is the reason to close

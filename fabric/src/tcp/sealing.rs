@@ -88,7 +88,8 @@ impl RecordWriter {
     /// Encrypts the record in place.
     pub fn seal(&mut self) -> io::Result<()> {
         let sealed = self.sealer.seal_in_place(Kind::Data, self.filled, &mut self.buffer[self.record_offset..]);
-        (self.start, self.end) = (self.record_offset, self.record_offset + sealed.map_err(io::Error::other)?);
+        self.end = self.record_offset + sealed.map_err(io::Error::other)?;
+        self.start = self.record_offset;
         Ok(())
     }
 

@@ -301,7 +301,9 @@ impl Connection {
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
         let early = self.handshake.take().map(|handshake| handshake.early).unwrap_or_default();
-        (self.rail, self.hello, self.pair) = (established.rail, established.hello, established.pair);
+        self.rail = established.rail;
+        self.hello = established.hello;
+        self.pair = established.pair;
         self.state.phase = Phase::Open;
         let sender = self.sender.insert(established.sender);
         if let Some(Pair { local, remote }) = &self.pair {

@@ -260,7 +260,8 @@ impl Handshake {
             let port = search.next(shared.history)?;
             match shared.ports.rail(&port, shared.poller, shared.regions) {
                 Ok(rail) => {
-                    (self.rail, self.stage) = (rail, Stage::Opening(None));
+                    self.rail = rail;
+                    self.stage = Stage::Opening(None);
                     return Ok(());
                 }
                 Err(error) => search.fail(error, shared.history),

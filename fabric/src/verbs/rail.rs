@@ -176,7 +176,9 @@ impl Rail {
                     self.changes += 1;
                 }
                 self.path = path(&port, &self.ports);
-                (self.port, self.stale, self.fault) = (port, false, None);
+                self.port = port;
+                self.stale = false;
+                self.fault = None;
             }
             Err(crate::Unusable(fault)) => {
                 if self.fault.as_ref() != Some(&fault) {

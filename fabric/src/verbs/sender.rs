@@ -186,7 +186,8 @@ impl Sender {
     /// Drops the queued messages and writes after a local disconnect.
     pub fn drop_queued(&mut self) {
         self.outbox.clear();
-        (self.bytes, self.queued_writes) = (0, 0);
+        self.bytes = 0;
+        self.queued_writes = 0;
     }
 
     /// Polls the send completion queue and releases the resources of completed work requests.
@@ -417,7 +418,8 @@ impl Sender {
                 let len = (write.len - at).min(self.max_write);
                 is_last = at + len == write.len;
                 if is_last && write.notify.is_some() && separate_notify.is_none() && self.credits == 0 {
-                    (is_last, starved) = (false, true);
+                    is_last = false;
+                    starved = true;
                     break;
                 }
                 let (immediate, source, holds) = self.write_fragment(mr, write, at, len);

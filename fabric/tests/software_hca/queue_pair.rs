@@ -21,7 +21,8 @@ unsafe extern "C" fn ibv_create_qp(pd: *mut ibv_pd, init: *mut ibv_qp_init_attr)
     let mut hca = lock();
     let mut cap = init.cap;
     if !init.srq.is_null() {
-        (cap.max_recv_wr, cap.max_recv_sge) = (0, 0);
+        cap.max_recv_wr = 0;
+        cap.max_recv_sge = 0;
     }
     let sges = MAX_SGE as u32;
     let fits = cap.max_send_wr <= MAX_WR
@@ -228,8 +229,11 @@ unsafe extern "C" fn ibv_modify_qp(qp: *mut ibv_qp, attr: *mut ibv_qp_attr, mask
         IBV_QPS_RESET => {
             this.requests.clear();
             this.receives.clear();
-            (this.posted, this.retired, this.receives_used) = (0, 0, 0);
-            (this.stall, this.established) = (None, false);
+            this.posted = 0;
+            this.retired = 0;
+            this.receives_used = 0;
+            this.stall = None;
+            this.established = false;
             this.attr = ibv_qp_attr::default();
             let send_cq = this.send_cq;
             let recv_cq = this.recv_cq;
@@ -309,7 +313,8 @@ unsafe fn copy_request(qp: &mut Qp, wr: *mut ibv_send_wr) -> Result<Request, c_i
         IBV_WR_RDMA_WRITE | IBV_WR_RDMA_WRITE_WITH_IMM => {
             // SAFETY: RDMA WRITE opcodes use the `rdma` member of the union.
             let target = unsafe { wr.wr.rdma };
-            (request.address, request.rkey) = (target.remote_addr, target.rkey);
+            request.address = target.remote_addr;
+            request.rkey = target.rkey;
         }
         IBV_WR_BIND_MW => {
             // SAFETY: this opcode uses the `bind_mw` member of the union.

@@ -109,7 +109,8 @@ fn lost_packets_are_retransmitted() {
     for loss in ["heal", "loss 1"] {
         link.run(loss);
         let start = Instant::now();
-        (a.seen, b.seen) = (Vec::new(), Vec::new());
+        a.seen = Vec::new();
+        b.seen = Vec::new();
         let mut posted = 0;
         drive([&mut a, &mut b], |[a, b]| {
             while posted < ROUNDS && a.transport.pending(to_b) < 8 {

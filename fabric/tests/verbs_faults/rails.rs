@@ -12,7 +12,8 @@ use crate::common::rig::{knob, live_objects, registered_bytes};
 /// A node that may use both devices, and prefers `device`.
 fn preferring(device: u32) -> Verbs {
     let mut config = config();
-    (config.ports.devices, config.ports.local_rank) = (Vec::new(), device);
+    config.ports.devices = Vec::new();
+    config.ports.local_rank = device;
     node(config)
 }
 

@@ -20,7 +20,8 @@ fn repeated_reconnects_leak_no_receives_or_objects() {
     assert_eq!(b.closed()[0].0, first_at_b);
     for round in 0..200usize {
         let (to_b, to_a) = join(&mut a, &mut b, b"once more");
-        (a.seen, b.seen) = (Vec::new(), Vec::new());
+        a.seen = Vec::new();
+        b.seen = Vec::new();
         for i in 0..40 {
             a.transport.send(to_b, &pattern(1 + 523 * i, i)).unwrap();
             b.transport.send(to_a, &pattern(1 + 311 * i, i)).unwrap();

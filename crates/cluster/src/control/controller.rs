@@ -109,7 +109,8 @@ impl Controller {
         self.peers.config = Config { join, directory, ..config };
         {
             let mut directory = self.peers.config.directory.write();
-            (directory.own, directory.new_prefills) = (own, None);
+            directory.own = own;
+            directory.new_prefills = None;
             directory.forget_predecessors(own);
         }
         let host = host_tier.map(|(rmanager, addresses)| HostPool { rmanager, addresses });
@@ -499,7 +500,8 @@ impl Controller {
 
     fn leave(&mut self, now: Duration) {
         // Publish the draining state first, so that peers report a planned departure rather than a failure.
-        (self.own_row.draining, self.own_row.is_leaving) = (true, true);
+        self.own_row.draining = true;
+        self.own_row.is_leaving = true;
         self.publish();
         let last =
             Packet::Rows(self.peers.gossip.ledger().get(self.peers.config.instance).cloned().into_iter().collect());

@@ -398,7 +398,8 @@ pub fn select_creditors(wanted: u32, lendable: &Lenders) -> Result<Vec<(Instance
             // The share never exceeds this creditor's blocks, because `shared <= free`.
             Some(available) => {
                 let share = (shared * available).div_ceil(free);
-                (shared, free) = (shared - share, free - available);
+                shared = shared - share;
+                free = free - available;
                 share as u32
             }
             None => of.blocks.min(left),

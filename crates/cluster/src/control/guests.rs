@@ -217,7 +217,8 @@ impl Guests {
 
     /// Counts the slabs that each guest could get. That takes a pass over the owner's table.
     pub fn survey(&mut self, owner: &KvPool) {
-        (self.surveyed, self.reuses) = (Some((owner.table().counts().used, self.changes)), 0);
+        self.surveyed = Some((owner.table().counts().used, self.changes));
+        self.reuses = 0;
         for index in 0..self.all.len() {
             self.all[index].cuttable = self.candidates(index, owner, true).len() as u32;
         }
@@ -253,7 +254,8 @@ impl Guests {
         let index = self.position(shape);
         let Some(missing @ 1..) = blocks.checked_sub(self.all[index].pool.obtainable() as u32) else { return true };
         let candidates = self.candidates(index, owner.pool, true);
-        (self.all[index].cuttable, self.surveyed) = (candidates.len() as u32, None);
+        self.all[index].cuttable = candidates.len() as u32;
+        self.surveyed = None;
         let wanted = missing.div_ceil(self.all[index].slabs.blocks_per_slab());
         blocks <= self.lendable(&self.all[index], owner) && self.cut(index, candidates, wanted, owner) == wanted
     }

@@ -185,9 +185,11 @@ impl Advertiser {
         self.used = self.used + usize::from(entry != Entry::EMPTY) - usize::from(slot.entry != Entry::EMPTY);
         self.log.remove(&slot.version);
         self.version += 1;
-        (slot.entry, slot.version) = (entry, self.version);
+        slot.entry = entry;
+        slot.version = self.version;
         self.log.insert(self.version, at as u16);
-        (self.behind, self.probes_since_change) = (true, 0);
+        self.behind = true;
+        self.probes_since_change = 0;
         Some((at as u16, entry.0))
     }
 
@@ -227,7 +229,8 @@ impl Advertiser {
             && self.next_probe + self.further_wait(up.len()) <= now
             && let Some(peer) = rotation(up, self.last_probed).next()
         {
-            (self.last_probed, self.next_probe) = (Some(peer.node), now + PROBE_INTERVAL);
+            self.last_probed = Some(peer.node);
+            self.next_probe = now + PROBE_INTERVAL;
             self.probes_since_change += 1;
             deltas.push((peer.address, self.next_delta(own, peer.node)));
         }

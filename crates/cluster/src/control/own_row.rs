@@ -45,7 +45,9 @@ pub(super) struct OwnRow {
 impl OwnRow {
     /// Keeps only what describes the node.
     pub fn forget_instance(&mut self) {
-        (self.local, self.claim, self.draining) = (LocalStats::default(), None, self.is_leaving);
+        self.local = LocalStats::default();
+        self.claim = None;
+        self.draining = self.is_leaving;
     }
 
     pub fn set_residency(&mut self, row: Box<ResidencyRow>, peers: &Peers) {
@@ -65,7 +67,8 @@ impl OwnRow {
     pub fn is_due(&mut self, now: Duration, peers: &Peers) -> bool {
         let is_due = self.next <= now;
         if is_due {
-            (self.last, self.next) = (now, now + peers.publish_interval());
+            self.last = now;
+            self.next = now + peers.publish_interval();
         }
         is_due
     }

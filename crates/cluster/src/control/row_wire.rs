@@ -73,8 +73,14 @@ impl<'de> Deserialize<'de> for Row {
             listing,
             clear_proof,
         } = fields.unwrap_or_default();
-        (row.updates, row.residency, row.seat, row.index_span) = (updates, residency, seat, index_span);
-        (row.listing, row.clear_proof, row.is_unloading, row.seat_of) = (listing, clear_proof, is_unloading, seat_of);
+        row.updates = updates;
+        row.residency = residency;
+        row.seat = seat;
+        row.index_span = index_span;
+        row.listing = listing;
+        row.clear_proof = clear_proof;
+        row.is_unloading = is_unloading;
+        row.seat_of = seat_of;
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

@@ -91,7 +91,8 @@ impl Standings {
             return None;
         }
         standing.last_failure = Some((now, reason));
-        (standing.failures, standing.failures_fade_at) = (standing.failures + 1.0, now + HALF_LIFE);
+        standing.failures = standing.failures + 1.0;
+        standing.failures_fade_at = now + HALF_LIFE;
         standing.strikes = standing.strikes.saturating_add(1).max(if is_final { MAX_STRIKES } else { 0 });
         let doublings = standing.strikes.checked_sub(MAX_STRIKES)?;
         let time = FIRST_AVOIDANCE.saturating_mul(2u32.saturating_pow(doublings)).min(MAX_AVOIDANCE);
@@ -105,14 +106,16 @@ impl Standings {
         self.creditors.retain(|_, standing| {
             standing.avoided_until.take_if(|until| *until <= now);
             if standing.failures > 0.0 && standing.failures_fade_at <= now {
-                (standing.failures, standing.failures_fade_at) = (standing.failures / 2.0, now + HALF_LIFE);
+                standing.failures = standing.failures / 2.0;
+                standing.failures_fade_at = now + HALF_LIFE;
                 has_faded = true;
             }
             if now < standing.excess_fades_at {
                 return true;
             }
             standing.excess_ns.iter_mut().for_each(|ns| *ns /= 2.0);
-            (standing.excess_fades_at, has_faded) = (now + HALF_LIFE, true);
+            standing.excess_fades_at = now + HALF_LIFE;
+            has_faded = true;
             // Less than 1 µs is left only long after any avoidance has ended.
             standing.surcharge_ns() >= 1e3
         });

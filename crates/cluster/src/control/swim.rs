@@ -209,7 +209,8 @@ impl Swim {
     /// Records traffic from another member, which proves that this node is not isolated. Pending suspicions are
     /// rebroadcast, and the suspects get time to refute them.
     pub fn mark_received(&mut self, now: Duration) {
-        (self.io.now, self.last_received) = (now, now);
+        self.io.now = now;
+        self.last_received = now;
         let pending: Vec<_> = self.suspects.values().filter(|a| !a.rebroadcast).map(|a| a.member.clone()).collect();
         for member in pending {
             let Some(incarnation) = self.suspected(&member) else { continue };
@@ -218,7 +219,8 @@ impl Swim {
             let done = self.foca.apply_many(std::iter::once(suspect), true, &mut self.io);
             self.count(done);
             if let Some(suspect) = self.suspects.get_mut(&member.node) {
-                (suspect.rebroadcast, suspect.since) = (true, now);
+                suspect.rebroadcast = true;
+                suspect.since = now;
             }
         }
     }

@@ -198,7 +198,8 @@ impl<R, D> Runner<R, D> {
     }
 
     fn changed(&mut self, now: Duration) {
-        (self.used, self.next_tick) = (now, self.next_tick.min(now + SETTLING));
+        self.used = now;
+        self.next_tick = self.next_tick.min(now + SETTLING);
     }
 
     fn close(&mut self, cause: &'static str) {

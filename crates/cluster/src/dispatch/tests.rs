@@ -460,7 +460,8 @@ fn a_background_request_that_may_not_start_a_swap_returns_to_a_refusing_node_onc
     let mut busy = ResidencyRow::fixed(ModelId([1; 6]));
     busy.models.push(KnownModel { id: ModelId([0; 6]), load_ms: 0, has_failed: false });
     busy.models.iter_mut().for_each(|model| model.load_ms = 10_000);
-    (busy.residents[0].is_pinned, busy.residents[0].hourly_requests) = (false, 3600);
+    busy.residents[0].is_pinned = false;
+    busy.residents[0].hourly_requests = 3600;
     let mut ingress = Ingress::with(BACKGROUND, Row { residency: Some(busy.into()), ..row(B.0) }, Some(1));
     let mut offered = Vec::new();
     for attempt in 1..=5 {

@@ -324,7 +324,10 @@ impl<L> Lane<L> {
         }
         // The vectors are reused from step to step.
         let mut ready = std::mem::take(&mut self.plan);
-        (ready.step, ready.direct, ready.rows, ready.revision) = (plan.step, plan.direct, 0, self.loans.ended());
+        ready.step = plan.step;
+        ready.direct = plan.direct;
+        ready.rows = 0;
+        ready.revision = self.loans.ended();
         ready.relayed_graph = plan.relayed_graph;
         ready.seqs.clear();
         ready.runs.clear();

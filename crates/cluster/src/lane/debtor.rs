@@ -326,7 +326,8 @@ impl<L> Debtor<L> {
         let has_device_path = lane.exports.device.is_some();
         match LaneMessage::decode(bytes) {
             Ok(LaneMessage::Accept(accept)) if is_opening || planted(Bug::Epoch) => {
-                (lane.exports, lane.opening_since) = (Exports::new(accept), None);
+                lane.exports = Exports::new(accept);
+                lane.opening_since = None;
                 self.out_of_reach.remove(&creditor);
             }
             Ok(LaneMessage::Redirect(addresses)) if is_opening && !lane.route.is_redirected => {
@@ -374,7 +375,8 @@ impl<L> Debtor<L> {
 
     /// Begins a step that attends to `parts`. Creditors without an open lane or a valid lease are lost.
     pub fn begin_step(&mut self, now: Duration, parts: impl IntoIterator<Item = RemotePart>, writes: &[BlockMove]) {
-        (self.has_sent_plans, self.half) = (false, None);
+        self.has_sent_plans = false;
+        self.half = None;
         for (creditor, lane) in &mut self.lanes {
             lane.begin_step();
             lane.has_unplaced_writes |= writes.iter().any(|write| write.creditor == *creditor);

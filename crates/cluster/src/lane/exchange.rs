@@ -143,10 +143,14 @@ impl<L> Lane<L> {
             half.rows.clear();
             half.held.clear();
             half.selection.clear();
-            (half.row_count, half.gathers) = (0, None);
+            half.row_count = 0;
+            half.gathers = None;
         }
-        (self.selected, self.planned, self.reply_ns) = (None, None, 0);
-        (self.mapped_in_step, self.is_direct) = (self.mapped, self.mapped == Some(Joins::Always));
+        self.selected = None;
+        self.planned = None;
+        self.reply_ns = 0;
+        self.mapped_in_step = self.mapped;
+        self.is_direct = self.mapped == Some(Joins::Always);
     }
 
     pub(super) fn add(&mut self, RemotePart { half, rows, entry, held, .. }: RemotePart) {
@@ -162,7 +166,8 @@ impl<L> Lane<L> {
 
     /// The hosts relay all exchanges of a split step.
     pub(super) fn select_half(&mut self, half: u8) {
-        (self.selected, self.is_direct) = (Some(half), false);
+        self.selected = Some(half);
+        self.is_direct = false;
     }
 
     /// The encoded plan of the selected half, with the number `step`, unless it is empty or the creditor has it.

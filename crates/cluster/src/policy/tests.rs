@@ -123,7 +123,9 @@ impl Cluster {
     /// Gives an instance `running` requests of `blocks` blocks each, and `waiting` more.
     fn load(&mut self, instance: u64, running: u32, blocks: u32, waiting: u32) {
         let row = self.row(instance);
-        (row.running, row.waiting, row.backlog.keys) = (running, waiting, u64::from(running * blocks) * 16);
+        row.running = running;
+        row.waiting = waiting;
+        row.backlog.keys = u64::from(running * blocks) * 16;
         row.tiers[0].free = POOL.saturating_sub(running * blocks);
     }
 
@@ -451,7 +453,8 @@ fn a_long_prompt_does_not_queue_behind_another_to_spare_short_requests() {
     let names = prompt(LONG, 0, 0);
     cluster.load(0, 1, LONG as u32, 0);
     let backlog = &mut cluster.row(0).backlog;
-    (backlog.prefill_rows, backlog.prefill_pairs) = (16 * LONG as u64, (16 * LONG as u64).pow(2) / 2);
+    backlog.prefill_rows = 16 * LONG as u64;
+    backlog.prefill_pairs = (16 * LONG as u64).pow(2) / 2;
     cluster.load(1, 40, 10, 0);
     cluster.load(2, 12, 10, 0);
     assert_eq!(cluster.ask(&names), 2);
@@ -528,7 +531,8 @@ fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
         let start = 16 * LONG as u64;
         let end = 16 * running.len() as u64;
         let backlog = &mut cluster.row(2).backlog;
-        (backlog.prefill_rows, backlog.prefill_pairs) = (end - start, (end * end - start * start) / 2);
+        backlog.prefill_rows = end - start;
+        backlog.prefill_pairs = (end * end - start * start) / 2;
         cluster.prefills.push((InstanceId(2), running));
         cluster.ask(&names)
     };

@@ -136,7 +136,8 @@ impl Residency {
     fn unload_or_load(&mut self, now: Duration) {
         let is_done = |it: &&mut Resident| it.is_leaving() && self.admitted.values().all(|model| *model != it.model);
         if let Some(resident) = self.residents.iter_mut().find(is_done) {
-            (resident.phase, self.readings) = (Phase::Unloading, Readings::start(now));
+            resident.phase = Phase::Unloading;
+            self.readings = Readings::start(now);
             return self.outputs.push_back(ResidencyAction::Unload(resident.model));
         }
         let Some((next, files)) = self.next_turn(now).filter(|_| !self.residents.iter().any(Resident::is_leaving))

@@ -423,10 +423,13 @@ impl Residency {
             let index = self.models.iter().position(|model| model.listed.id == listed.id).unwrap_or(self.models.len());
             match self.models.get_mut(index) {
                 Some(model) if has_changed => {
-                    (model.listed, model.failure, model.has_changed) = (listed, None, true);
+                    model.listed = listed;
+                    model.failure = None;
+                    model.has_changed = true;
                     // The earlier files may never respond.
                     if matches!(model.files, Files::Opening { .. }) {
-                        (model.files, model.abandoned) = (Files::Closed, model.abandoned + 1);
+                        model.files = Files::Closed;
+                        model.abandoned = model.abandoned + 1;
                     }
                 }
                 Some(model) => model.listed.is_always_resident = listed.is_always_resident,
@@ -446,7 +449,8 @@ impl Residency {
     }
 
     fn wake(&mut self, now: Duration) {
-        (self.asleep, self.is_half_awake) = (None, false);
+        self.asleep = None;
+        self.is_half_awake = false;
         self.models.iter_mut().for_each(|model| model.failure = None);
         self.standing().into_iter().for_each(|model| self.preload(now, model));
     }
@@ -549,7 +553,8 @@ impl Residency {
         let Resident { outdated, has_only_weights, .. } = self.residents[index];
         let load = now - since;
         let swapping = self.swapping.take().map(|before| before + (now - since));
-        (self.models[model].files, self.has_started) = (Files::Closed, true);
+        self.models[model].files = Files::Closed;
+        self.has_started = true;
         if let Err(cause) = result {
             self.residents.remove(index);
             // The next model stays in proportion to its own load alone.
@@ -560,7 +565,8 @@ impl Residency {
             return;
         }
         let swapping = swapping.filter(|_| !has_only_weights);
-        (self.models[model].listed.load, self.models[model].failure) = (load, None);
+        self.models[model].listed.load = load;
+        self.models[model].failure = None;
         let least = if self.models[model].listed.is_always_resident { PINNING_DELAY } else { Duration::ZERO };
         self.residents[index].phase = Phase::Serving { until: now + least.max(STAY * swapping.unwrap_or_default()) };
         self.residents[index].occupancy = 0.0;

@@ -171,7 +171,8 @@ impl Links {
 
     pub fn handle_connected(&mut self, now: Duration, link: LinkId) {
         if let Some(link) = self.links.get_mut(&link).filter(|link| link.state == State::Connecting) {
-            (link.state, link.last_use) = (State::Open, now);
+            link.state = State::Open;
+            link.last_use = now;
         }
     }
 

@@ -150,7 +150,8 @@ impl<T> Offers<T> {
     }
 
     pub fn stop(&mut self) {
-        (self.is_stopped, self.is_due) = (true, true);
+        self.is_stopped = true;
+        self.is_due = true;
     }
 
     fn next_job(&mut self, now: Duration, locations: &Locations) -> Option<(WriteBackJob, Vec<Arc<KvPool>>)> {
@@ -176,14 +177,16 @@ impl<T> Offers<T> {
             policy.drain();
         }
         let job = policy.next(now, &locations.config.directory)?;
-        (self.is_due, self.jobs) = (true, self.jobs + 1);
+        self.is_due = true;
+        self.jobs = self.jobs + 1;
         Some((job, pools))
     }
 
     fn finish_job(&mut self, now: Duration, job: WriteBackJob, outcome: Outcome) {
         let (policy, _) = self.write_back.as_mut().expect("a policy outlives its jobs");
         policy.finished(now, job, outcome);
-        (self.is_due, self.jobs) = (true, self.jobs - 1);
+        self.is_due = true;
+        self.jobs = self.jobs - 1;
     }
 
     // ---- this node's offers -----------------------------------------------------------

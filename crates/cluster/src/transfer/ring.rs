@@ -26,7 +26,9 @@ impl Ring {
     }
 
     pub fn begin_turn(&mut self, turn: &Turn, slices: &Arc<[Slice]>) {
-        (self.previous, self.slices, self.reached) = (self.current.replace(turn.clone()), slices.clone(), Point::START);
+        self.previous = self.current.replace(turn.clone());
+        self.slices = slices.clone();
+        self.reached = Point::START;
         let follows = |previous: &Turn| previous.chunk.end <= turn.chunk.start;
         assert!(self.previous.as_ref().is_none_or(follows), "a turn follows the previous one");
     }

@@ -122,7 +122,8 @@ impl Sender {
         let is_direct =
             |(place, _): &Part| is_large && matches!(place, Place::Pool(pool, _) if pool.on_host().is_some());
         let (direct, staged): (Vec<_>, Vec<_>) = parts.into_iter().partition(is_direct);
-        (request.direct, request.stage) = (direct, Stage::Gathering(staged.len()));
+        request.direct = direct;
+        request.stage = Stage::Gathering(staged.len());
         for (from, positions) in staged {
             let slot = *request.slot.get_or_insert_with(|| self.free.pop().expect("a slot is free"));
             let to = Place::Slot(Slot::Send(slot), positions.clone());

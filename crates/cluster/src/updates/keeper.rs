@@ -77,7 +77,8 @@ impl<A> Keeper<A> {
         if merged.merge(state.clone()).is_empty() {
             return false;
         }
-        (kept.digest, kept.state) = (merged.digest(), merged.into());
+        kept.digest = merged.digest();
+        kept.state = merged.into();
         let wanted = BTreeSet::from_iter(kept.state.adapter_ids());
         kept.adapters.retain(|id, _| wanted.contains(id));
         self.0.sort_by_key(|(other, _)| *other == group);

@@ -116,7 +116,8 @@ impl Local {
         let wait = result
             .as_ref()
             .map_or((2 * self.retry.1).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL), |_| Duration::ZERO);
-        (self.load.1, self.retry) = (Some(result), (now + wait, wait));
+        self.load.1 = Some(result);
+        self.retry = (now + wait, wait);
     }
 
     fn weights(&self) -> Option<Hash> {

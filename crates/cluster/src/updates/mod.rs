@@ -222,7 +222,9 @@ impl Replica {
             Ok(mut report) => {
                 let state = report.state.take();
                 peer.interval = (peer.interval * 5 / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-                (peer.report, peer.failure, peer.next_call) = (Some((serial, report)), None, now + peer.interval);
+                peer.report = Some((serial, report));
+                peer.failure = None;
+                peer.next_call = now + peer.interval;
                 if let Some(state) = state {
                     self.merge(now, state);
                 }
@@ -239,7 +241,8 @@ impl Replica {
         if changed.is_empty() {
             return;
         }
-        (self.serial, self.digest) = (self.serial + 1, self.state.digest());
+        self.serial = self.serial + 1;
+        self.digest = self.state.digest();
         for (key, is_confirmed) in changed {
             match self.state.get(&key).trial() {
                 Some(_) => self.trials.insert(key.clone(), Trial::new(now, self.serial, self.peers.len())),
@@ -279,7 +282,8 @@ impl Replica {
         if peer.called.1 || now < peer.next_call && !has_news {
             return;
         }
-        (peer.called, peer.interval) = ((self.serial, true), if has_news { Duration::ZERO } else { peer.interval });
+        peer.called = (self.serial, true);
+        peer.interval = if has_news { Duration::ZERO } else { peer.interval };
         let is_known = peer.report.as_ref().is_some_and(|(_, report)| report.digest == self.digest);
         let checks = self.proposals.iter().filter_map(|proposal| proposal.check_at(to)).collect();
         let state = (!is_known).then(|| self.state.clone());

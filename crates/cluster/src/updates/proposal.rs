@@ -197,7 +197,8 @@ impl Replica {
             },
         };
         self.serial += 1;
-        (proposal.phase, proposal.serial) = (next, self.serial);
+        proposal.phase = next;
+        proposal.serial = self.serial;
         Ok(None)
     }
 
@@ -269,7 +270,8 @@ impl Replica {
                 .filter_map(|it| if let Standing::Done(hash) = it { Some(hash) } else { None })
                 .collect();
             if let Value::Weights { path, readers, hash, .. } = &mut entry.value {
-                (*readers, *hash) = (Vec::new(), applied.first().copied().flatten());
+                *readers = Vec::new();
+                *hash = applied.first().copied().flatten();
                 if hash.is_none() || applied.iter().any(|other| other != hash) {
                     let differing = format!("the instances have read different weights from {path}");
                     self.undo(now, key, left_out.filter(|_| applied.is_empty()).unwrap_or(differing));

@@ -154,7 +154,8 @@ impl Edition {
 
     fn overrides(&self) -> Overrides {
         let mut overrides = self.hf_overrides.clone().unwrap_or_default();
-        (overrides.conversion, overrides.wants_head) = (self.conversion, self.prediction_head);
+        overrides.conversion = self.conversion;
+        overrides.wants_head = self.prediction_head;
         overrides
     }
 

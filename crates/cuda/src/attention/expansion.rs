@@ -182,7 +182,8 @@ impl Expansion {
         }
         let end = step.seqs.iter().rposition(|seq| !expands(seq)).map_or(0, |last| last + 1);
         self.absorbed_rows = step.seqs[..end].iter().map(|seq| seq.rows).sum();
-        (self.source_pages, self.uploaded) = (pool.blocks() * stride, None);
+        self.source_pages = pool.blocks() * stride;
+        self.uploaded = None;
         if end > 0 {
             let without_expanded = |seq: &AttnSeq| AttnSeq { runs: if expands(seq) { 0 } else { seq.runs }, ..*seq };
             let seqs: Vec<_> = step.seqs[..end].iter().map(without_expanded).collect();
@@ -267,9 +268,10 @@ impl Expansion {
             self.upload_slab(stream, first)?;
             let (source, _) = self.source_step.group(0)?;
             let tokens = (self.pages.len() - first).min(slab_pages) * PAGE as usize;
-            (arguments.pages, arguments.tokens) = (source.pages, tokens as u32);
-            (arguments.is_first, arguments.is_last) =
-                ((first == 0).into(), (first + slab_pages >= self.pages.len()).into());
+            arguments.pages = source.pages;
+            arguments.tokens = tokens as u32;
+            arguments.is_first = (first == 0).into();
+            arguments.is_last = (first + slab_pages >= self.pages.len()).into();
             launch(gather, tokens * rank, &arguments)?;
             let x = &self.latents;
             let weight = &latent.expand;

@@ -169,7 +169,8 @@ impl SparseKernels for CudaDevice {
             self.context.bind()?;
             self.stream.synchronize()?;
             self.graphs.clear();
-            (self.indexer, self.expansion) = (None, None);
+            self.indexer = None;
+            self.expansion = None;
             self.indexer = Some(Indexer::new(&self.context, &self.kernels, rows, *shape)?);
         }
         Ok(())

@@ -40,7 +40,8 @@ impl BatchedCopy {
                     copy_within(stream, to, from, len)?;
                     continue;
                 }
-                (batch.to[count], batch.from[count]) = (to, from);
+                batch.to[count] = to;
+                batch.from[count] = from;
                 count += 1;
             }
             if count == 0 {

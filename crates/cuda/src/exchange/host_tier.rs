@@ -109,7 +109,8 @@ impl TierHolder {
         let mut all = 0;
         for seq in step.seqs {
             let keys = keys(seq);
-            (pairs, all) = (pairs + keys * u64::from(seq.rows), all + keys);
+            pairs = pairs + keys * u64::from(seq.rows);
+            all = all + keys;
         }
         body.dtype == self.attention.element.query_dtype() && all > 0 && pairs >= MANY_QUERIES * all
     }
@@ -300,7 +301,8 @@ impl Gpu {
             return Ok(());
         }
         self.responder.stream.synchronize()?;
-        (self.piece, self.step) = (None, None);
+        self.piece = None;
+        self.step = None;
         let one = KvShape { layers: 1, ..*shape };
         let bytes = (self.context.free_memory()? / FREE_MEMORY_DIVISOR).min(MAX_PIECE_BYTES).max(one.block_bytes());
         let memory = KvMemory::new(

@@ -247,7 +247,9 @@ impl GemvChain {
         if self.queue.len() == MAX_LAYERS || !same_kernel || !follows {
             self.flush(stream)?;
         }
-        (self.kind, self.bucket, self.rows) = (kind, bucket, rows);
+        self.kind = kind;
+        self.bucket = bucket;
+        self.rows = rows;
         let outs = weight.outs() as u64;
         let most = BUCKETS[bucket];
         let clusters = self.clusters(stream);
@@ -358,7 +360,8 @@ impl GemvChain {
         };
         let mut at = relay.memory.address() + RELAY_HEAD as u64;
         for (i, queued) in self.queue.drain(..).enumerate() {
-            (arguments.weights[i], arguments.linear[i]) = (queued.weights, queued.linear);
+            arguments.weights[i] = queued.weights;
+            arguments.linear[i] = queued.linear;
             arguments.scales[i] = queued.scales;
             if i > 0 && fenced {
                 let map = queued.input(self.element, rows, queued.x, queued.pitch)?;

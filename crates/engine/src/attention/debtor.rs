@@ -302,7 +302,8 @@ impl Debtor {
                 }
             }
         }
-        (self.events, self.watched_ns) = (events, monotonic_ns());
+        self.events = events;
+        self.watched_ns = monotonic_ns();
         self.lanes.tick(self.now());
         self.execute_actions();
     }

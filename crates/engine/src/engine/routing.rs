@@ -95,7 +95,8 @@ impl Recording {
             cache.insert(name.hash, &self.rows[at(block * size)..at((block + 1) * size)]);
         }
         self.named = self.named.max(self.chain.names().len());
-        (self.reported, self.first) = (end, end.min(self.named * size));
+        self.reported = end;
+        self.first = end.min(self.named * size);
         self.rows.drain(..at(self.first));
         output
     }

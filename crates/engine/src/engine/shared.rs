@@ -133,7 +133,8 @@ impl Submit for Shared {
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
         let capacity = self.capacity();
-        (stats.blocks.reach, stats.reach_tokens) = (capacity.reach(), capacity.tokens());
+        stats.blocks.reach = capacity.reach();
+        stats.reach_tokens = capacity.tokens();
         stats
     }
 }

@@ -82,7 +82,8 @@ impl<'a> TurnHook<'a> {
         if self.failure.is_none() && needed > self.received {
             let started = Instant::now();
             let received = self.transfers.await_slices(point, self.is_cancelled);
-            (self.received, self.waited) = (needed, self.waited + started.elapsed());
+            self.received = needed;
+            self.waited = self.waited + started.elapsed();
             self.check(received.map_err(TurnError::from));
         }
     }

@@ -136,7 +136,9 @@ impl Assembly {
 
     /// Tells the control plane what the model's blocks and queries are like.
     pub(super) fn describe_blocks(&mut self, shape: KvShape, sizes: Sizes, groups: LocalGroups) {
-        (self.config.shape, self.config.top_k, self.config.query_bytes) = (Some(shape), sizes.top_k, sizes.query_bytes);
+        self.config.shape = Some(shape);
+        self.config.top_k = sizes.top_k;
+        self.config.query_bytes = sizes.query_bytes;
         self.config.layers = Some(sizes.layers);
         if let Some(index) = groups.index() {
             self.config.index_span = u16::try_from(index.span).unwrap_or(u16::MAX).try_into().ok();

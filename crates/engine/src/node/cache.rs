@@ -52,7 +52,8 @@ impl Cache {
         })?;
         assembly.config.profile.cache = service.addresses().iter().map(|address| address.0.clone()).collect();
         if let Some(disk) = disk.clone() {
-            (assembly.config.disk, assembly.config.cleared_at) = (Some(disk.clone() as _), disk.cleared_at());
+            assembly.config.disk = Some(disk.clone() as _);
+            assembly.config.cleared_at = disk.cleared_at();
             assembly.clear_disk = Some(Arc::new(move |at_ms| {
                 disk.clear(at_ms);
                 true

@@ -51,7 +51,8 @@ pub(super) fn load<D: EngineDevice>(pin: bool, model: &mut ModelParts) -> Result
         let problem = "a draft model with recurrent state, because rejected tokens cannot be taken out of it";
         return Err(DeviceError::Unsupported(problem.into()).into());
     }
-    (draft.schedule.max_rows, draft.schedule.max_logits) = (rows, logits);
+    draft.schedule.max_rows = rows;
+    draft.schedule.max_logits = logits;
     let mut device = D::create(pin, &draft)?;
     let ModelParts { config, weights, progress, .. } = &mut *draft;
     let mut transformer = Transformer::load(&mut device, config, &**weights, rows, logits, progress)?;

@@ -56,9 +56,11 @@ impl Instance {
         let cleared_at = node.view().cleared_at();
         let sockets = Sockets { node, instance, creditors, host_creditors, cache };
         let mut assembly = Assembly::new(config, sockets, PoolSource::Nothing, Role::Engine)?;
-        (assembly.config.profile.model, assembly.config.is_isolated) = (Some(fingerprint), true);
+        assembly.config.profile.model = Some(fingerprint);
+        assembly.config.is_isolated = true;
         // The disk has the KV of the node's other models, which must not outlast a clearing of the cache.
-        (assembly.config.cleared_at, assembly.clear_disk) = (cleared_at, config.disk.clone().map(clear::unused_disk));
+        assembly.config.cleared_at = cleared_at;
+        assembly.clear_disk = config.disk.clone().map(clear::unused_disk);
         if model.device != DeviceName::Cpu {
             assembly.config.tier = Tier::Device;
         }

@@ -62,7 +62,8 @@ impl ModelParts {
         let on = self.gpu.qualified.on;
         tracing::info!(features = %on, "the GPU's features are decided");
         if !on.has(Feature::Speculation) {
-            (self.speculation.tokens, self.draft) = (0, None);
+            self.speculation.tokens = 0;
+            self.draft = None;
         }
         if !on.has(Feature::SplitKv) && !self.batch_invariant {
             // Beyond the decode kernel's tile, a few SMs would read the whole context.
@@ -75,12 +76,14 @@ impl ModelParts {
             );
             self.config = self.config.without_head();
             if let Some(checkpoint) = self.updates.as_mut().and_then(|updates| updates.checkpoint.as_mut()) {
-                (checkpoint.config, checkpoint.overrides.wants_head) = (checkpoint.config.without_head(), false);
+                checkpoint.config = checkpoint.config.without_head();
+                checkpoint.overrides.wants_head = false;
             }
         }
         self.vision.take_if(|_| !on.has(Feature::Images));
         if !on.has(Feature::Copies) {
-            (self.memory.host_kv_bytes, config.shares_cache) = (0, false);
+            self.memory.host_kv_bytes = 0;
+            config.shares_cache = false;
             // Blocks that have migrated to a creditor could not come back.
             self.schedule.move_blocks = 0;
         }

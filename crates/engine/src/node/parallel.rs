@@ -163,7 +163,8 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         (RankPools { others, propagate: Some(group.loan_propagation()), ..own }, part)
     });
     if pools.is_none() {
-        (config.lend, model.memory.host_kv_bytes) = (0.0, 0);
+        config.lend = 0.0;
+        model.memory.host_kv_bytes = 0;
         sockets.creditors.clear();
         sockets.cache.clear();
     }
@@ -244,7 +245,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
         if let Some((pools, own)) = layers.as_ref().map(|layers| own_pool(pool, share, layers, group.index)) {
             let listeners = config.open_transports(config.fabric, config.ports)?;
             addresses = listeners.iter().map(|listener| listener.address().0).collect();
-            (transports, part) = (config.open_transports(config.fabric, None)?, Some(own));
+            transports = config.open_transports(config.fabric, None)?;
+            part = Some(own);
             let loans = group.mirror_loans(pool.clone(), pools)?;
             let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
             threads.start_creditors("creditor", &loans, listeners, holders, config.tuning)?;

@@ -129,7 +129,8 @@ impl WarmUp<'_> {
                 break;
             }
             steps.prompt(next)?;
-            (tokens, took) = (next, steps.prompt(next)?);
+            tokens = next;
+            took = steps.prompt(next)?;
         }
         self.device.autotune()?;
         Ok(tokens)

@@ -425,7 +425,8 @@ mod tests {
             let mut members = job(hosts, 1, 1);
             for member in &mut members {
                 let (instance, size) = [(0, 2), (0, 2), (1, 1), (2, 1)][member.rank as usize];
-                (member.instance, member.tensor_size) = (Some(instance), size);
+                member.instance = Some(instance);
+                member.tensor_size = size;
             }
             members
         };

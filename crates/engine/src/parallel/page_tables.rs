@@ -102,7 +102,8 @@ fn pieces(recent: &VecDeque<Table>, runs: &[KvRun]) -> Vec<Piece> {
         let equal = old.iter().rev().zip(own.iter().rev()).take_while(|(old, own)| old == own).count();
         if equal > 0 {
             pieces.push(Piece { age, copied: old.len() - equal..old.len(), new: new(own.len()..new_end) });
-            (end, new_end) = (own.len() - equal, own.len() - equal);
+            end = own.len() - equal;
+            new_end = own.len() - equal;
         }
     }
     pieces.extend((new_end > 0).then(|| Piece { age: 0, copied: 0..0, new: new(0..new_end) }));

@@ -50,7 +50,9 @@ impl Stream {
 
     /// A new connection replaces the last. `is_outgoing` if this side has opened it.
     pub fn reconnect(&mut self, is_outgoing: bool) {
-        (self.posted, self.owes_resume, self.has_sent_resume) = (None, is_outgoing, false);
+        self.posted = None;
+        self.owes_resume = is_outgoing;
+        self.has_sent_resume = false;
     }
 
     /// The next frame for the connection. `is_heartbeat` allows one that only acknowledges a few bytes.
@@ -93,7 +95,8 @@ impl Stream {
         self.posted = Some(self.posted.map_or(0, |posted| posted - new));
         Ok(match tag {
             MESSAGE => {
-                (self.received, self.unreported) = (self.received + 1, self.unreported + frame.len());
+                self.received = self.received + 1;
+                self.unreported = self.unreported + frame.len();
                 frame.truncate(frame.len() - TRAILER);
                 Arrival::Message(frame)
             }

@@ -72,12 +72,14 @@ impl FeatureRequest {
 
     /// Forces `features`, and has them checked.
     pub fn require(&mut self, features: Features) {
-        (self.wanted, self.forced) = (self.wanted | features, self.forced | features);
+        self.wanted = self.wanted | features;
+        self.forced = self.forced | features;
     }
 
     /// Drops all but `features`, for a node that has no use for the others.
     pub fn limit_to(&mut self, features: Features) {
-        (self.wanted, self.forced) = (self.wanted & features, self.forced & features);
+        self.wanted = self.wanted & features;
+        self.forced = self.forced & features;
     }
 }
 

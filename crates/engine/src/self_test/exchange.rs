@@ -129,7 +129,8 @@ impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
                 tokens
             };
             let pool = Arc::new(self.pool.by_token().expect("the pool is small"));
-            (self.selected, self.plan_id) = (Some((self.creditors.iter().map(held).collect(), pool)), self.plan_id + 1);
+            self.selected = Some((self.creditors.iter().map(held).collect(), pool));
+            self.plan_id = self.plan_id + 1;
             Ok(())
         });
     }

@@ -239,7 +239,8 @@ fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     extras.shared_kv = count_before(model.model_layers()).saturating_sub(count_before(model.kv_layers()));
     extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
     extras.ngrams = layers.iter().map(|&layer| model.ngrams(layer).map(with_small_table)).collect();
-    (extras.norm_offset, extras.input_vocab) = (0.0, None);
+    extras.norm_offset = 0.0;
+    extras.input_vocab = None;
     extras.least_log_decay = extras.least_log_decay.max(LEAST_LOG_DECAY);
     if let Some(shape) = model.delta_shape().filter(|shape| shape.rule != UpdateRule::Mamba2) {
         let eps = extras.recurrent_norm_eps.unwrap_or(model.norm_eps);
@@ -297,7 +298,8 @@ fn shrink(config: &mut ModelConfig, ranks: usize, keeps_ffn: bool) {
 /// Removes what amplifies rounding errors when no layer's input is forced.
 fn condition(config: &mut ModelConfig) {
     // Limits on logits assume a standard deviation of about 1, and a near-tie of groups has no equal outcomes.
-    (config.extras.logit_scale, config.max_positions) = (1.0, 1 << 20);
+    config.extras.logit_scale = 1.0;
+    config.max_positions = 1 << 20;
     if let Some(mixture) = &mut config.mixture {
         mixture.routing.groups = None;
     }

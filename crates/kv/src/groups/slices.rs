@@ -117,7 +117,8 @@ impl LayerGroups {
         slices.dedup_by(|next, slice| {
             let is_joined = next.layer.is_none() && slice.layer.is_none() && next.needed_at == slice.needed_at;
             if is_joined {
-                (slice.blocks.end, slice.complete_at) = (next.blocks.end, next.complete_at);
+                slice.blocks.end = next.blocks.end;
+                slice.complete_at = next.complete_at;
             }
             is_joined
         });

@@ -123,7 +123,8 @@ fn pair<'a>(
         let mixture = reader.config.experts(layer).expect("the layer has experts");
         let is_down = (a.cols, b.rows) == (mixture.ffn, mixture.latent.unwrap_or(reader.config.hidden));
         module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
-        (tensor, count) = (fused_key(layer, is_down), mixture.experts);
+        tensor = fused_key(layer, is_down);
+        count = mixture.experts;
     }
     let rank = config.rank.get(&module)?;
     let alpha = config.alpha.get(&module)?;

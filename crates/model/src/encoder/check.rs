@@ -22,7 +22,8 @@ pub fn check_gpu(device: CudaDevice, model: &EncoderModel, limits: Limits) -> Re
     use PoolingMode::*;
     let mut part = model.clone();
     let config = &mut part.config;
-    (config.model.layers, config.model.vocab) = (config.model.layers.min(LAYERS), config.model.vocab.min(VOCAB));
+    config.model.layers = config.model.layers.min(LAYERS);
+    config.model.vocab = config.model.vocab.min(VOCAB);
     config.pooling =
         Pooling { modes: vec![Cls, Max, Mean, MeanSqrtLen, WeightedMean, LastToken], include_prompt: true };
     config.head.clear();

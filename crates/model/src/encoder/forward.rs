@@ -113,7 +113,8 @@ impl<D: EncoderKernels> Encoder<D> {
         self.batch.rows.clear();
         self.batch.inputs.clear();
         inputs.iter().for_each(|input| pack(&self.model.config, input, &mut self.batch));
-        (self.progress, self.waited) = (Some(0), Duration::ZERO);
+        self.progress = Some(0);
+        self.waited = Duration::ZERO;
         Ok(())
     }
 

@@ -22,7 +22,8 @@ pub(super) const APERTUS: Description = Description {
         reader.require("qk_norm", true)?;
         reader.require("post_norm", false)?;
         let mut config = reader.llama()?;
-        (config.model.extras.ungated, config.params.qk_norm) = (Some(Ungated::Xielu), true);
+        config.model.extras.ungated = Some(Ungated::Xielu);
+        config.params.qk_norm = true;
         let model = &mut config.model;
         if let Some(outputs) = reader.fields.count("output_vocab_size", model.vocab)?.filter(|n| *n < model.vocab) {
             reader.require("tie_word_embeddings", false)?;

@@ -192,6 +192,7 @@ pub(super) fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<Parsed
         config.params.split_kv_up = reader.is_set("attention.key_length_mla");
         mixture.routing.scoring = Scoring::sigmoid_if(reader.has_sigmoid_router(config.params.router_correction)?);
     }
-    (config.model.rope.interleaved, config.model.mixture) = (reader.flag("rope_interleave")?, Some(mixture));
+    config.model.rope.interleaved = reader.flag("rope_interleave")?;
+    config.model.mixture = Some(mixture);
     Ok(config)
 }

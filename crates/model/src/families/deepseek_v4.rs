@@ -120,7 +120,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     model.extras.streams = Some(reader.balanced_streams(true)?);
     model.max_positions = model.max_positions.min(IndexShape::MAX_POSITIONS);
     model.mixture = Some(experts(reader)?);
-    (config.params.router_correction, config.params.sinks) = (true, true);
+    config.params.router_correction = true;
+    config.params.sinks = true;
     Ok(config)
 }
 

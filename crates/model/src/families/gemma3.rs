@@ -46,7 +46,8 @@ pub(super) const GEMMA3: Description = Description {
             .nullable(if is_public { "sliding_window_pattern" } else { "_sliding_window_pattern" }, MAX_LAYERS)?;
         config.model.windows = reader.periodic_windows(period.unwrap_or(6))?;
         config.model.attention.scale = reader.positive("query_pre_attn_scalar", 256.0)?.powf(-0.5) as f32;
-        (config.model.extras.norm_offset, config.model.extras.bidirectional) = (1.0, Bidirectional::AllLayers);
+        config.model.extras.norm_offset = 1.0;
+        config.model.extras.bidirectional = Bidirectional::AllLayers;
         gemma(reader, config)
     },
     ..BASE
@@ -59,7 +60,9 @@ pub fn gemma(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConf
     if !model.windows.is_empty() {
         model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
     }
-    (model.extras.embedding_scale, model.extras.gelu) = ((model.hidden as f64).sqrt() as f32, true);
-    (config.params.qk_norm, config.params.post_norms) = (true, true);
+    model.extras.embedding_scale = (model.hidden as f64).sqrt() as f32;
+    model.extras.gelu = true;
+    config.params.qk_norm = true;
+    config.params.post_norms = true;
     Ok(config)
 }

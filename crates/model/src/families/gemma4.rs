@@ -86,7 +86,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     }
     let mut config = reader.decoder(heads, rotary)?;
     config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
-    (config.model.windows, config.params.scaled_layers) = (windows, true);
+    config.model.windows = windows;
+    config.params.scaled_layers = true;
     if reader.flag("enable_moe_block")? {
         let experts = reader.experts("num_experts", "top_k_experts", "moe_intermediate_size")?;
         config.model.mixture =

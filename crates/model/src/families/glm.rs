@@ -19,7 +19,8 @@ pub(super) const GLM4: Description = Description {
     gguf_naming: GgufNaming::FUSED_GATE_UP,
     describe: |reader| {
         let mut config = glm(reader)?;
-        (config.model.rope.interleaved, config.params.post_norms) = (true, true);
+        config.model.rope.interleaved = true;
+        config.params.post_norms = true;
         Ok(config)
     },
     ..BASE
@@ -53,7 +54,8 @@ pub(super) const GLM4_MOE: Description = Description {
         let mut config = glm(reader)?;
         let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
         mixture.routing.scoring = Scoring::sigmoid_if(!reader.is_gguf() || reader.has_sigmoid_router(true)?);
-        (config.model.mixture, config.params.router_correction) = (Some(mixture), true);
+        config.model.mixture = Some(mixture);
+        config.params.router_correction = true;
         config.params.qk_norm = reader.flag("use_qk_norm")?;
         Ok(config)
     },

@@ -100,8 +100,9 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     model.max_positions = model.max_positions.min(IndexShape::MAX_POSITIONS);
     let extras = &mut model.extras;
     extras.streams = Some(reader.balanced_streams(false)?);
-    (extras.sigmoid_recurrent_gate, extras.least_log_decay, extras.bottleneck_eps) =
-        (true, least_log_decay, model.norm_eps);
+    extras.sigmoid_recurrent_gate = true;
+    extras.least_log_decay = least_log_decay;
+    extras.bottleneck_eps = model.norm_eps;
     Ok(config)
 }
 

@@ -35,8 +35,10 @@ pub(super) const GPT_OSS: Description = Description {
         let mut config = reader.llama()?;
         let mut mixture = reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?;
         mixture.gating = Gating::Clamped;
-        (config.model.mixture, config.model.windows) = (Some(mixture), reader.periodic_windows(2)?);
-        (config.params.expert_bias, config.params.sinks) = (true, true);
+        config.model.mixture = Some(mixture);
+        config.model.windows = reader.periodic_windows(2)?;
+        config.params.expert_bias = true;
+        config.params.sinks = true;
         Ok(config)
     },
     ..BASE

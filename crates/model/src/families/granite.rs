@@ -218,7 +218,8 @@ mod tests {
             ("normalization_function", json!("layernorm")),
         ] {
             let mut config = dense();
-            (config["layer_types"], config["mamba_n_heads"]) = (json!(["mamba", "attention"]), json!(8));
+            config["layer_types"] = json!(["mamba", "attention"]);
+            config["mamba_n_heads"] = json!(8);
             parse(&config, None).unwrap();
             config[field] = value;
             let error = parse(&config, None).unwrap_err().to_string();

@@ -37,7 +37,9 @@ pub(super) const M2: Description = Description {
         config.model.mixers.fill(Mixer::Attention(AttentionKind { norm_spans_heads: true, ..AttentionKind::PLAIN }));
         let mut mixture = reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?;
         mixture.routing.scoring = Scoring::sigmoid_if(!reader.is_gguf() || reader.has_sigmoid_router(true)?);
-        (config.model.mixture, config.params.router_correction, config.params.qk_norm) = (Some(mixture), true, true);
+        config.model.mixture = Some(mixture);
+        config.params.router_correction = true;
+        config.params.qk_norm = true;
         Ok(config)
     },
     ..BASE

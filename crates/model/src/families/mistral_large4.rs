@@ -52,7 +52,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     }
     model.extras.latent_sources = latent_sources(reader, &has_rope)?;
     model.extras.logit_cap = Some(reader.positive("final_logit_softcapping", 30.0)? as f32);
-    (model.extras.bottleneck_eps, config.params.learned_positions) = (model.norm_eps, true);
+    model.extras.bottleneck_eps = model.norm_eps;
+    config.params.learned_positions = true;
     Ok(config)
 }
 

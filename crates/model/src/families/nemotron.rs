@@ -120,7 +120,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     model.mixers = vec![Mixer::Attention(AttentionKind { rope: false, ..AttentionKind::PLAIN }); model.layers];
     model.norm_eps = reader.positive("layer_norm_epsilon", 1e-5)? as f32;
     model.mixture = feed_forwards.contains(&FeedForwardKind::Experts).then(|| experts(reader)).transpose()?;
-    (model.extras.ungated, model.extras.feed_forwards) = (Some(Ungated::SquaredRelu), feed_forwards);
+    model.extras.ungated = Some(Ungated::SquaredRelu);
+    model.extras.feed_forwards = feed_forwards;
     model.extras.numbers_blocks = true;
     config.params.router_correction = true;
     reader
@@ -130,7 +131,8 @@ fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
 
 fn experts(reader: &Reader<'_>) -> Result<Mixture> {
     let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
-    (mixture.routing.scoring, mixture.gating) = (Scoring::Sigmoid, Gating::SquaredRelu);
+    mixture.routing.scoring = Scoring::Sigmoid;
+    mixture.gating = Gating::SquaredRelu;
     mixture.shared = reader.count("moe_shared_expert_intermediate_size", MAX_DIM)?;
     mixture.latent = reader.nullable("moe_latent_size", MAX_DIM)?;
     Ok(mixture)

@@ -44,6 +44,8 @@ pub(super) const OLMO3: Description = Description {
 fn olmo(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let mut config = reader.llama()?;
     config.model.mixers.fill(Mixer::Attention(AttentionKind { norm_spans_heads: true, ..AttentionKind::PLAIN }));
-    (config.params.no_pre_norms, config.params.post_norms, config.params.qk_norm) = (true, true, true);
+    config.params.no_pre_norms = true;
+    config.params.post_norms = true;
+    config.params.qk_norm = true;
     Ok(config)
 }

@@ -12,7 +12,8 @@ pub(super) const QWEN2: Description = Description {
     describe: |reader| {
         reader.require("attention_bias", true)?;
         let mut config = with_windows(reader)?;
-        (config.params.qkv_bias, config.params.o_bias) = (true, false);
+        config.params.qkv_bias = true;
+        config.params.o_bias = false;
         Ok(config)
     },
     ..BASE
@@ -52,7 +53,8 @@ pub(super) const QWEN3_MOE: Description = Description {
         let mut config = reader.llama()?;
         // The window applies to all layers, regardless of `layer_types` and `max_window_layers`.
         config.model.windows = window(reader)?.map_or(Vec::new(), |window| vec![Some(window); config.model.layers]);
-        (config.model.mixture, config.params.qk_norm) = (Some(reader.qwen_experts()?), true);
+        config.model.mixture = Some(reader.qwen_experts()?);
+        config.params.qk_norm = true;
         Ok(config)
     },
     ..QWEN2

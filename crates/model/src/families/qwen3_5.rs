@@ -119,7 +119,8 @@ pub(super) fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let delta = delta(reader)?;
     config.model.mixers =
         is_recurrent.into_iter().map(|is_recurrent| if is_recurrent { delta } else { attention }).collect();
-    (config.model.extras.norm_offset, config.params.qk_norm) = (1.0, true);
+    config.model.extras.norm_offset = 1.0;
+    config.params.qk_norm = true;
     config.model.extras.rope_axes = reader.rope_axes(&config.model.rope, [11, 10])?;
     config.params.delta_rates = reader.is_gguf();
     Ok(config)
@@ -147,7 +148,8 @@ fn delta(reader: &Reader<'_>) -> Result<Mixer> {
 pub(super) fn with_experts(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
     let mut mixture = reader.qwen_experts()?;
     mixture.shared = reader.count("shared_expert_intermediate_size", MAX_DIM)?;
-    (config.model.mixture, config.params.shared_gate) = (Some(mixture), true);
+    config.model.mixture = Some(mixture);
+    config.params.shared_gate = true;
     Ok(config)
 }
 

@@ -185,7 +185,8 @@ mod tests {
     fn indexers(changes: Value) -> Result<Vec<usize>> {
         let golden: Value = serde_json::from_str(include_str!("../../../../tests/golden/models/glm5.json")).unwrap();
         let mut config = golden["config"].clone();
-        (config["num_hidden_layers"], config["indexer_types"]) = (json!(8), Value::Null);
+        config["num_hidden_layers"] = json!(8);
+        config["indexer_types"] = Value::Null;
         config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         let mixers = parse(&config, None)?.model.mixers;
         Ok((0..8).filter(|&layer| mixers[layer].indexer().is_some()).collect())

@@ -63,7 +63,8 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     metadata.reject_unknown()?;
     metadata.derive(|reader| (reader.family.gguf_fields)(reader))?;
     let ParsedConfig { mut model, params, scaling } = metadata.read(describe)?;
-    (model.eos, model.bos) = (eos(gguf, model.vocab)?, id(gguf, "bos", model.vocab)?);
+    model.eos = eos(gguf, model.vocab)?;
+    model.bos = id(gguf, "bos", model.vocab)?;
     Ok(GgufConfig { model, params, scaling, is_embedding })
 }
 

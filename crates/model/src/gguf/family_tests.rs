@@ -242,7 +242,8 @@ fn converted_gguf_matches_its_hf_checkpoint() {
             serde_json::from_slice(&std::fs::read(folder.join(format!("{name}.json"))).unwrap()).unwrap();
         let mut json = golden["config"].clone();
         if name == "mistral-no-window" {
-            (json["model_type"], json["architectures"]) = ("llama".into(), Value::Null);
+            json["model_type"] = "llama".into();
+            json["architectures"] = Value::Null;
         }
         if name == "gemma3" {
             // GGUF has no key for this value and assumes the head size.
@@ -262,7 +263,8 @@ fn converted_gguf_matches_its_hf_checkpoint() {
         let mut want = files.config.clone();
         want.rope.interleaved |= permutes_qk(want.family);
         want.extras.norm_offset = 0.0;
-        (want.eos, want.bos) = (gguf.config.eos.clone(), gguf.config.bos);
+        want.eos = gguf.config.eos.clone();
+        want.bos = gguf.config.bos;
         // GGUF stores floats as f32.
         assert!((gguf.config.norm_eps / want.norm_eps - 1.0).abs() < 1e-6);
         want.norm_eps = gguf.config.norm_eps;

@@ -165,7 +165,8 @@ fn nvfp4_applies_its_global_scale() {
     assert!(values.len() == 64 && values.iter().any(|x| *x > 0.0) && values.iter().any(|x| *x < 0.0));
     let mut tensors = tensors();
     let down = tensors.iter_mut().find(|t| t.0 == "blk.0.ffn_down.weight").unwrap();
-    (down.2, down.3) = (40, block.repeat(32));
+    down.2 = 40;
+    down.3 = block.repeat(32);
     let read = |tensors: &[Tensor<'_>]| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("model.gguf");
@@ -188,7 +189,8 @@ fn nvfp4_applies_its_global_scale() {
 
     let factor = |tensors: &mut Vec<Tensor<'static>>, dims, bytes: &[f32]| {
         let factor = tensors.iter_mut().find(|t| t.0 == "blk.0.ffn_down.scale").unwrap();
-        (factor.1, factor.3) = (dims, bytes.iter().flat_map(|x| x.to_le_bytes()).collect());
+        factor.1 = dims;
+        factor.3 = bytes.iter().flat_map(|x| x.to_le_bytes()).collect();
         open_error(&fields("llama"), tensors)
     };
     assert!(factor(&mut tensors, vec![2], &[1.0, 2.0]).contains("ffn_down.scale"));

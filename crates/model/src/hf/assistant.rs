@@ -25,7 +25,8 @@ pub(crate) fn parse_assistant(config: &Value) -> Result<ParsedConfig> {
     root.required("text_config", root.object("text_config")?)?;
     let mut text = config["text_config"].clone();
     // All layers share KV whatever the first field says, and the second is 0 for a table that does not exist.
-    (text["num_kv_shared_layers"], text["vocab_size_per_layer_input"]) = (Value::Null, Value::Null);
+    text["num_kv_shared_layers"] = Value::Null;
+    text["vocab_size_per_layer_input"] = Value::Null;
     text["quantization_config"] = config["quantization_config"].clone();
     let parsed = super::parse(&text, None)?;
     let own = &parsed.model;

@@ -30,7 +30,8 @@ pub(super) fn add(
     open: impl FnOnce(&ModelConfig) -> Result<Arc<dyn WeightSource>>,
 ) -> Result<()> {
     if let Some(with_head) = config.with_head().filter(|_| weights.unused_head_bytes() > 0) {
-        (*weights, *config) = (open(&with_head)?, with_head);
+        *weights = open(&with_head)?;
+        *config = with_head;
     }
     Ok(())
 }

@@ -188,7 +188,8 @@ mod tests {
         let mut tokens = Vec::new();
         for token in wanted {
             let mut logits = [0.0; VOCAB];
-            (logits[0], logits[*token as usize]) = (1.0, 2.0);
+            logits[0] = 1.0;
+            logits[*token as usize] = 2.0;
             let resumed = Sampler::resumed(&params, &[], &tokens, 0).sample(&mut logits.clone()).unwrap().0;
             tokens.push(sampler.sample(&mut logits).unwrap().0);
             assert_eq!(tokens.last(), Some(&resumed));

@@ -93,7 +93,8 @@ impl Codes {
             for (code, i) in now.iter_mut().zip(index..) {
                 *code = e4m3::from_f32(self.generator.at(i) / scale);
             }
-            (left, index) = (rest, index + run as u64);
+            left = rest;
+            index = index + run as u64;
         }
     }
 }

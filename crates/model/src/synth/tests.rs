@@ -83,7 +83,8 @@ fn toy_tokenizer_rejects_a_small_vocabulary() {
 #[test]
 fn int4_weights_are_close_to_the_originals() {
     let mut config = tiny();
-    (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(96));
+    config["hidden_size"] = json!(160);
+    config["intermediate_size"] = json!(96);
     let unquantized = tempfile::tempdir().unwrap();
     let packed = tempfile::tempdir().unwrap();
     let error = synth_int4_to(packed.path(), &tiny(), 5).unwrap_err().to_string();
@@ -113,7 +114,8 @@ fn int4_weights_are_close_to_the_originals() {
 fn fp8_weights_are_close_to_the_originals() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = tiny();
-    (config["hidden_size"], config["intermediate_size"]) = (json!(160), json!(144));
+    config["hidden_size"] = json!(160);
+    config["intermediate_size"] = json!(144);
     synth_to(dir.path(), &config, 5, DType::F32).unwrap();
     let unquantized = load::open(dir.path()).unwrap();
     for scaling in [Scaling::Tensor, Scaling::Channel, Scaling::Block] {

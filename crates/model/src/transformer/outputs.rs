@@ -22,7 +22,9 @@ pub(super) struct LatestStep {
 
 impl LatestStep {
     pub fn begin(&mut self, step: &StepInput<'_>) {
-        (self.rows, self.logit_rows, self.gathers_early) = (step.tokens.len(), step.logit_rows.len(), false);
+        self.rows = step.tokens.len();
+        self.logit_rows = step.logit_rows.len();
+        self.gathers_early = false;
         step.adapters.clone_into(&mut self.adapters);
     }
 }

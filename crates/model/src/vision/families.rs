@@ -139,7 +139,9 @@ fn qwen3_vl(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
     let Reader { vision, processor, .. } = reader;
     let mut tower = reader.transformer(["depth", "num_heads"], reader.count(vision, "spatial_merge_size")?)?;
     reader.activation(vision, "hidden_act", &["gelu_pytorch_tanh"])?;
-    (tower.has_two_frames, tower.is_qkv_fused, tower.eps) = (true, true, 1e-6);
+    tower.has_two_frames = true;
+    tower.is_qkv_fused = true;
+    tower.eps = 1e-6;
     tower.table = PositionTable::Square(match reader.is_gguf {
         true => reader.count(vision, "image_size")? / tower.patch,
         false => reader.count(vision, "num_position_embeddings")?.isqrt(),
@@ -257,8 +259,11 @@ fn gemma4(reader: &Reader<'_>) -> Result<(TowerConfig, Processor)> {
     let mut tower = reader.transformer(LAYERS_AND_HEADS, reader.count(vision, "pooling_kernel_size")?)?;
     reader.activation(vision, "hidden_activation", &["gelu_pytorch_tanh"])?;
     tower.eps = vision.positive("rms_norm_eps")?.unwrap_or(1e-6) as f32;
-    (tower.heads.scale, tower.gating) = (1.0, Some(Gating::Gelu));
-    (tower.has_biases, tower.has_extra_norms, tower.rotates_halves) = (false, true, true);
+    tower.heads.scale = 1.0;
+    tower.gating = Some(Gating::Gelu);
+    tower.has_biases = false;
+    tower.has_extra_norms = true;
+    tower.rotates_halves = true;
     tower.is_clipped = vision.bool("use_clipped_linears")? == Some(true);
     tower.table = PositionTable::Axes(reader.count(vision, "position_embedding_size")?);
     let frequencies = frequencies(reader.theta(100.0)?, tower.heads.head_dim / 2);
@@ -358,7 +363,9 @@ fn pixtral(reader: &Reader<'_>, interleaves_rope: bool) -> Result<(TowerConfig, 
     // The gate has GELU's approximation with tanh, which is within 0.0005.
     let is_silu = reader.activation(vision, "hidden_act", &["gelu", "silu"])? == "silu";
     tower.gating = Some(if is_silu { Gating::Silu } else { Gating::Gelu });
-    (tower.has_biases, tower.has_pre_norm, tower.eps) = (false, true, 1e-5);
+    tower.has_biases = false;
+    tower.has_pre_norm = true;
+    tower.eps = 1e-5;
     let all = frequencies(reader.theta(10_000.0)?, tower.heads.head_dim);
     let [even, odd] = [0, 1].map(|first| all.iter().copied().skip(first).step_by(2).collect::<Vec<_>>());
     tower.rope = axial([(0, &even), (1, &odd)], interleaves_rope);

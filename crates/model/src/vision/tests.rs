@@ -153,7 +153,8 @@ fn files_of_many_encoders_show_what_pillow_shows() {
 fn qwen(overrides: Value) -> Vision {
     let (golden, files, _, dir) = write("qwen3-vl");
     let mut settings = golden["processor"].clone();
-    (settings["min_pixels"], settings["max_pixels"]) = (1024.into(), 4096.into());
+    settings["min_pixels"] = 1024.into();
+    settings["max_pixels"] = 4096.into();
     std::fs::write(dir.path().join(PROCESSOR_FILES[0]), settings.to_string()).unwrap();
     open(&files, None, overrides.as_object().unwrap().clone()).unwrap().unwrap()
 }

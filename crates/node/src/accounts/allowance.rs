@@ -61,7 +61,8 @@ impl KeyAllowance {
         for (used, limit) in [(&mut self.requests, limits.rpm), (&mut self.tokens, limits.tpm)] {
             *used = limit.map_or(0.0, |limit| (*used - minutes * f64::from(limit)).max(0.0));
         }
-        (self.at, self.limits) = (self.at.max(now), limits);
+        self.at = self.at.max(now);
+        self.limits = limits;
         self
     }
 
@@ -76,7 +77,8 @@ impl KeyAllowance {
         let of_running = |limit| Exceeded { limit, unit: "concurrent requests", wait: Duration::ZERO };
         let exceeded = [of_requests, self.lack_of_tokens(), self.limits.concurrent.filter(is_full).map(of_running)];
         exceeded.into_iter().flatten().max_by_key(|it| it.wait).map_or(Ok(()), Err)?;
-        (self.running, self.requests) = (self.running + 1, self.requests + 1.0);
+        self.running = self.running + 1;
+        self.requests = self.requests + 1.0;
         Ok(())
     }
 
@@ -104,7 +106,8 @@ impl KeyAllowance {
 
     /// A request that has been `charged` for some tokens has `used` these.
     pub fn end(&mut self, charged: u64, used: u64) {
-        (self.running, self.tokens) = (self.running - 1, (self.tokens + used as f64 - charged as f64).max(0.0));
+        self.running = self.running - 1;
+        self.tokens = (self.tokens + used as f64 - charged as f64).max(0.0);
     }
 
     /// Of requests, and of tokens.

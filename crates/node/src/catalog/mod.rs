@@ -183,7 +183,8 @@ fn survey(state: &Node, ask: Ask) -> Vec<NodeId> {
         if !peer.is_current()
             && let Some(listing) = listings.get(&digest).or((digest == *own_digest).then_some(&own_listing))
         {
-            (peer.listing, has_changed) = (Some((digest, listing.clone())), true);
+            peer.listing = Some((digest, listing.clone()));
+            has_changed = true;
         }
         let usable = peer.listing.iter().filter(|(_, listing)| !listing.is_local);
         let takes_adapters = usable.flat_map(|(_, listing)| &listing.models).any(|model| model.takes_adapters);
@@ -209,7 +210,8 @@ async fn fetch(state: &Arc<Node>, node: NodeId) {
     match listing {
         Ok(listing) => {
             let digest = listing.digest(&state.member.key);
-            (peer.answered, peer.failed) = (Some(Instant::now()), None);
+            peer.answered = Some(Instant::now());
+            peer.failed = None;
             if peer.listing.as_ref().is_none_or(|(earlier, _)| *earlier != digest) {
                 peer.listing = Some((digest, listing.into()));
                 state.catalog.rebuild(&mut known, state.member.id());

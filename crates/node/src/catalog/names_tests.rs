@@ -172,7 +172,8 @@ fn the_instances_of_a_trainer_have_one_checkpoint_after_its_first_update() {
     let trained = |checkpoint, variant| {
         let mut node = unnamed("final", 1);
         let facts = node[0].facts.as_mut().unwrap();
-        (facts.identity.checkpoint.hash, facts.variant) = ([checkpoint; 32], variant);
+        facts.identity.checkpoint.hash = [checkpoint; 32];
+        facts.variant = variant;
         node
     };
     for variant in [None, Some([9; 32])] {

@@ -84,7 +84,8 @@ impl FileFollower {
         let changed = std::mem::replace(&mut self.looked, now).max(now - POLL_INTERVAL);
         let stamp = path.metadata().ok().as_ref().map(FileStamp::of);
         if stamp != self.stamp {
-            (self.stamp, self.stamped) = (stamp, now);
+            self.stamp = stamp;
+            self.stamped = now;
         }
         let may_differ = self.content.is_err() || now < self.stamped + TIMESTAMP_RESOLUTION;
         let content = may_differ.then(|| read(path).map_err(|error| error.to_string()));

@@ -55,7 +55,8 @@ impl PrivateCluster {
             DeviceName::Cuda(_) => engine(&config),
         };
         let lenders = (1..nodes).map(lender).collect::<Result<Vec<_>>>()?;
-        (config.join, config.lend) = (lenders.iter().map(|it| it.control_address().to_string()).collect(), 0.0);
+        config.join = lenders.iter().map(|it| it.control_address().to_string()).collect();
+        config.lend = 0.0;
         let loading = Instant::now();
         let instance = engine(&config)?;
         let load_time = loading.elapsed();

@@ -185,7 +185,8 @@ pub fn apply(
     }
     config.lend = args.lend.unwrap_or(grant.lend(DEFAULT_LEND, sizes.floor, pool));
     if grant.neighbors > 0 && parts.device == DeviceName::Cpu && args.creditor_threads.is_none() {
-        (config.creditor_threads, config.shares_threads) = (parts.threads, true);
+        config.creditor_threads = parts.threads;
+        config.shares_threads = true;
     }
     Ok(())
 }

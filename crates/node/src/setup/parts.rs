@@ -47,7 +47,8 @@ pub fn model_parts(
     }
     let updates = updates::config(args, files)?;
     let parts = args.engine.model_parts(files, kv_bytes, threads)?;
-    (config.lend, config.host_tier) = (args.lend.unwrap_or(config.lend), host_tier_config(args, parts.threads));
+    config.lend = args.lend.unwrap_or(config.lend);
+    config.host_tier = host_tier_config(args, parts.threads);
     let peers = match rank.zip(args.source.place) {
         Some((rank, place)) => Peers::of_layout(rank, args.parallel.layout().ranks(), place.instances as usize),
         None => Peers::expected(rank, args.parallel.layout().ranks(), gpus),
@@ -87,7 +88,8 @@ pub fn node_config(
     config.device = if args.no_model { DeviceName::Cpu } else { args.engine.device };
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
-    (config.job, config.access) = (bootstrap.job, args.access.access());
+    config.job = bootstrap.job;
+    config.access = args.access.access();
     config.is_isolated = args.isolate_model;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     Ok(config)

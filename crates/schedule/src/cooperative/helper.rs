@@ -204,7 +204,8 @@ impl Helper {
         let computed = || s.chain.names().iter().take(invitation.computed as usize / size);
         let missing = computed().skip_while(|name| cache.get(&name.hash).is_some()).count();
         if cache.writes_back() && missing > cache.spare() {
-            (self.declined_blocks, self.declined_until) = (blocks, now + DECLINE_PENALTY + RUNNER_TIMEOUT);
+            self.declined_blocks = blocks;
+            self.declined_until = now + DECLINE_PENALTY + RUNNER_TIMEOUT;
             return None;
         }
         self.declined_blocks = 0;

@@ -322,7 +322,8 @@ impl RingCoordinator {
             // Losing a helper in a step would cost a recurrent state, and sparse attention reads too few keys to gain.
             let shares_decode = ring.team.shares_decode && matches!(s.blocks.local, LocalTable::Windows(_));
             s.blocks.helper_shares = shares.filter(|_| shares_decode).collect();
-            (self.failures, self.next_search) = (0, now);
+            self.failures = 0;
+            self.next_search = now;
             self.former =
                 Some(FormerRing { seq: ring.seq, helpers: ring.team.helpers.clone(), ended_as_planned: true });
             // After an image, the next ring needs the helpers' blocks again.

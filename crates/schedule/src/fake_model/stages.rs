@@ -212,7 +212,8 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     let pool = blocks + super::local_blocks(groups) * chance.random_range(1..4);
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool as u32, &lenders, chance.random_range(1..3), groups);
-    (world.slow, world.planned) = (chance.random_bool(0.5), [0.0, 0.1, 0.5][chance.random_range(0..3)]);
+    world.slow = chance.random_bool(0.5);
+    world.planned = [0.0, 0.1, 0.5][chance.random_range(0..3)];
     world.late_masks = if seed % 7 == 6 { 0.2 } else { 0.0 };
     world.speculates = seed % 5 > 2;
     if local_only {

@@ -202,7 +202,8 @@ impl Attachments {
             });
             match checked {
                 Ok((own_tokens, file)) => {
-                    (bytes, tokens) = (bytes + file.bytes().len(), tokens + own_tokens);
+                    bytes = bytes + file.bytes().len();
+                    tokens = tokens + own_tokens;
                     unverified.extend((media == Media::Replace).then(|| (files.len(), own_tokens, file.clone())));
                     files.push(Some(file));
                 }
@@ -218,7 +219,9 @@ impl Attachments {
                     stream::iter(std::mem::take(&mut unverified)).map(verify).buffer_unordered(decoding_threads());
                 while let Some((index, own_tokens, own_bytes, result)) = results.next().await {
                     if let Err(error) = result? {
-                        (files[index], bytes, tokens) = (leave_out(&error), bytes - own_bytes, tokens - own_tokens);
+                        files[index] = leave_out(&error);
+                        bytes = bytes - own_bytes;
+                        tokens = tokens - own_tokens;
                     }
                 }
                 deadline += started.elapsed();

@@ -183,7 +183,8 @@ fn earlier_reasoning_reaches_templates_that_show_it() {
     let part = json!([{"type": "thinking", "thinking": "why"}, {"type": "text", "text": "so"}]);
     for (field, value) in [("reasoning_content", json!("why")), ("reasoning", json!("why")), ("content", part)] {
         let mut message = calls(&[1]);
-        (message["content"], message[field]) = ("so".into(), value);
+        message["content"] = "so".into();
+        message[field] = value;
         let messages = [say("user", "u"), message];
         assert_eq!(prompt(PLAIN, &messages), r#"[user]u[assistant]whyso(f {"n": 1})"#);
         assert_eq!(prompt(ONE_CALL, &messages), "[user]u[call]why\n\nso{\"n\": 1}");

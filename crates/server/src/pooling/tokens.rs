@@ -128,7 +128,8 @@ impl Tokenizing {
             return Err(ApiError::unsupported("chat_template", "this model embeds each text by itself"));
         }
         check_trust(self.text())?;
-        (self.pairs, self.template) = (PairFormat::Template(Ending::Message), Some(template.into()));
+        self.pairs = PairFormat::Template(Ending::Message);
+        self.template = Some(template.into());
         Ok(())
     }
 

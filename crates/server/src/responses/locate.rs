@@ -92,7 +92,8 @@ impl ResponseStores {
             };
             // Every step takes room, so a chain that leads in a circle ends too.
             room = max_bytes.checked_sub(items.iter().map(|item| item.len()).sum::<usize>().max(1024));
-            (next, holder) = (previous, holder.or(Some(node)));
+            next = previous;
+            holder = holder.or(Some(node));
             all.extend(items);
         }
         if room.is_none() {

@@ -66,7 +66,8 @@ impl Worker {
                 return self.turn = None;
             }
         }
-        (progress.started_layers, progress.busy_until) = (progress.started_layers + 1, now + progress.layer_time);
+        progress.started_layers = progress.started_layers + 1;
+        progress.busy_until = now + progress.layer_time;
         let layers = progress.started_layers;
         let end = progress.busy_until;
         if let Some(index) = batch.items.iter().position(|item| item.seq == turn.seq).filter(|_| layers == 1) {

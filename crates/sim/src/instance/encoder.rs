@@ -76,6 +76,7 @@ impl Encoder {
         let end = now.max(worker.device.free_at.get()) + time;
         worker.device.begin_step(end, None);
         worker.actions.push(SimAction::Wake { at: end, what: Wake::Encoded });
-        (worker.steps, self.step) = (worker.steps + 1, Some((step, now, end)));
+        worker.steps = worker.steps + 1;
+        self.step = Some((step, now, end));
     }
 }

@@ -209,7 +209,9 @@ impl Lifecycle {
 
     pub fn drain(&mut self, cx: &mut Context<'_>, back: Duration) {
         if self.drain.is_none() {
-            (self.drain, self.next_tick, self.work) = (Some((cx.now, back)), Some(cx.now), Some(Work::Finishing));
+            self.drain = Some((cx.now, back));
+            self.next_tick = Some(cx.now);
+            self.work = Some(Work::Finishing);
             self.residency.handle(cx.now, Input::Drain);
             let now = cx.now;
             let unneeded = cx.seats_mut().filter(|it| !lends_to_neighbor(it.id, it.ledger()));
@@ -280,7 +282,8 @@ impl Lifecycle {
         self.work = match work {
             Work::Finishing if has_requests && !is_cut_off => return false,
             Work::Finishing => {
-                (self.idle_since, self.is_cut_off) = (now, has_requests);
+                self.idle_since = now;
+                self.is_cut_off = has_requests;
                 ending.iter_mut().filter(|_| is_draining && seats > 1).for_each(|it| it.feed(now, ControlInput::Drain));
                 let wait = || match is_draining {
                     true => LoanWait::for_shutdown(now, deadline),

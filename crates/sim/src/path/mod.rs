@@ -383,7 +383,8 @@ impl Path {
             while let Some(link) = self.incoming.get_mut(&conn)
                 && let Some(frame) = link.runner.poll_frame(|| View::new(cx, self.lifecycle.row(cx.now)).status())
             {
-                (link.has_first_token, has_acted) = (false, true);
+                link.has_first_token = false;
+                has_acted = true;
                 if conn == LOCAL {
                     self.dispatch(cx, DispatchEvent::Frame(cx.instance.id.node(), frame));
                 } else {

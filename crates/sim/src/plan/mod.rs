@@ -295,7 +295,8 @@ impl<'a> Planner<'a> {
         let mut few = 0;
         let mut enough = guess;
         while !are_enough(enough) {
-            (few, enough) = (enough, (enough < MAX_GPUS).then_some(2 * enough)?.min(MAX_GPUS));
+            few = enough;
+            enough = (enough < MAX_GPUS).then_some(2 * enough)?.min(MAX_GPUS);
         }
         while few + 1 < enough {
             let middle = few.midpoint(enough);

@@ -61,7 +61,8 @@ impl<'a> Replay<'a> {
             let report = config.run_within(Some(objectives));
             report.violation.clone().map_or(Ok(()), Err)?;
             if objectives.are_met(&report) {
-                (known.passed, known.refused) = (speed, report.too_long as u64);
+                known.passed = speed;
+                known.refused = report.too_long as u64;
             } else {
                 known.failed = speed;
             }
@@ -88,7 +89,9 @@ impl<'a> Replay<'a> {
                 bracket.record(speed <= known.passed);
             }
             weakest = if bracket.failed.is_some() { cell } else { weakest };
-            (guess, capacity, refused) = (bracket.passed, bracket.passed, refused + of_cell);
+            guess = bracket.passed;
+            capacity = bracket.passed;
+            refused = refused + of_cell;
         }
         Ok(Replayed { capacity, refused, layout: layout.clone(), weakest: weakest.clone() })
     }

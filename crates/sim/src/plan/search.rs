@@ -139,7 +139,8 @@ impl<'a> Planner<'a> {
         let mut highest = 0.0;
         for (_, at, cell) in candidates {
             if self.may_exceed(&cell, highest) && self.capacity(&cell) > highest {
-                (best, highest) = (at, self.capacity(&cell));
+                best = at;
+                highest = self.capacity(&cell);
             }
         }
         best

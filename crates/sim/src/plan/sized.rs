@@ -59,7 +59,8 @@ fn divide(total: u64, demands: &[f64], least: &[u64]) -> Vec<u64> {
     let mut wanted = demands.iter().sum::<f64>();
     for at in order {
         pools[at] = least[at].max((left * demands[at] / wanted) as u64);
-        (left, wanted) = (left - pools[at] as f64, wanted - demands[at]);
+        left = left - pools[at] as f64;
+        wanted = wanted - demands[at];
     }
     pools
 }

@@ -16,7 +16,9 @@ const LONG: u32 = 800_000;
 
 fn config(instances: usize, prompt: u32) -> Config {
     let mut schedule = Config::small(0).setup.schedule;
-    (schedule.chunk_rows, schedule.max_rows, schedule.replicas) = (4096, 4096 + 16, 1);
+    schedule.chunk_rows = 4096;
+    schedule.max_rows = 4096 + 16;
+    schedule.replicas = 1;
     schedule.share_prompts = SharePrompts::Auto;
     let setup = Setup {
         cost: CostModel::preset("h200").unwrap().with_block_tokens(128),
@@ -66,7 +68,8 @@ fn four_instances_of_two_tensor_ranks_take_about_a_third_of_the_time_of_one() {
 fn a_prompt_whose_logprobs_are_wanted_is_shared_too() {
     let [alone, four] = [1, 4].map(|instances| {
         let mut config = config(instances, LONG / 4);
-        (config.setup.features.scores_prompts, config.setup.schedule.max_logits) = (true, 256);
+        config.setup.features.scores_prompts = true;
+        config.setup.schedule.max_logits = 256;
         run(config).first_token_ms.max
     });
     assert!(four <= 0.35 * alone, "{four} ms against {alone} ms");

@@ -263,8 +263,10 @@ fn split_steps_shorten_a_prefill_that_waits_for_its_creditor() {
     let ttft_ms = |split_steps| {
         let mut config = a100s(2, 1, (1, 1), 0.0, 1.0);
         config.jobs = vec![Job { prompt: 200_000, output: 2, ..Job::default() }];
-        (config.setup.lend, config.setup.cost.link_bytes_s) = (0.9, 12.5e9);
-        (config.setup.cost.host_instances, config.setup.schedule.split_steps) = (1, split_steps);
+        config.setup.lend = 0.9;
+        config.setup.cost.link_bytes_s = 12.5e9;
+        config.setup.cost.host_instances = 1;
+        config.setup.schedule.split_steps = split_steps;
         World::new(config).run().report.first_token_ms.max
     };
     let [whole, split] = [SplitSteps::Never, SplitSteps::Auto].map(ttft_ms);

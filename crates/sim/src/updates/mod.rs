@@ -183,7 +183,8 @@ impl Updates {
         let instance = (cx.instance.name == Some(0)).then_some(cx.instance.id);
         if self.member.as_ref().map(|member| member.id) != instance {
             self.member = instance.map(|id| Member::new(id, cx.oldest_checkpoint));
-            (self.catch_up, self.observed) = (CatchUp::Waiting, None);
+            self.catch_up = CatchUp::Waiting;
+            self.observed = None;
         }
         let mut done = Vec::new();
         loop {

@@ -81,8 +81,8 @@ impl World {
         let cost = &self.config.setup.cost;
         let chosen = policy.choose(prompt, f64::from(prompt) * 1e9 / cost.work_ns(prompt, prompt), &workers)?;
         let request = &mut self.clients.requests[index];
-        (request.unshared, request.uncached) =
-            (prompt - workers[chosen].active_match, prompt - workers[chosen].total_match);
+        request.unshared = prompt - workers[chosen].active_match;
+        request.uncached = prompt - workers[chosen].total_match;
         Some(slots[chosen])
     }
 

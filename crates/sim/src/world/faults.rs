@@ -89,11 +89,13 @@ impl World {
         }
         self.liveness.disturb(self.now + back);
         self.faults_end = self.faults_end.max(self.now + back);
-        (self.nodes[node].paused, self.nodes[node].path) = (None, None);
+        self.nodes[node].paused = None;
+        self.nodes[node].path = None;
         for slot in self.config.seats_of(node) {
             self.nodes[slot].instance.take().iter().for_each(|it| self.count_process(it));
             self.network.crash(self.now, &mut self.rng, slot);
-            (self.nodes[slot].is_working, self.nodes[slot].requests) = (false, BTreeMap::new());
+            self.nodes[slot].is_working = false;
+            self.nodes[slot].requests = BTreeMap::new();
         }
         self.trainer.note_exit(self.now, node);
         let is_connected = |state| matches!(state, State::At(slot) | State::Sent { ingress: slot, .. } if slot == node);

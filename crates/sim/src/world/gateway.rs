@@ -61,7 +61,8 @@ impl World {
                 gateway.unplaced.push_back(index);
                 return Ok(());
             };
-            (backend.name, backend.work) = (name, Some(Work::Finishing));
+            backend.name = name;
+            backend.work = Some(Work::Finishing);
         }
         let replicas = gateway.backends.iter_mut().enumerate().filter(|(_, backend)| backend.name == name);
         let (slot, backend) = replicas.min_by_key(|(slot, _)| requests(*slot)).expect("a node has the model");

@@ -111,7 +111,8 @@ impl World {
         let tick = it.worker.control.deadline().filter(|at| !is_dormant && node.tick.is_none_or(|tick| *at < tick));
         let timer = node.path.as_ref().filter(|_| has_run_path).and_then(Path::deadline);
         let timer = timer.filter(|at| node.timer.is_none_or(|timer| *at < timer));
-        (node.tick, node.timer) = (tick.or(node.tick), timer.or(node.timer));
+        node.tick = tick.or(node.tick);
+        node.timer = timer.or(node.timer);
         tick.into_iter().for_each(|at| self.push(at, Event::Tick(slot)));
         timer.into_iter().for_each(|at| self.push(at, Event::Timer(slot)));
     }
@@ -217,9 +218,11 @@ impl World {
         let disk = owner.disk.clone();
         let device = owner.device.clone();
         let node = &mut self.nodes[slot];
-        (node.life, node.rows) = (node.life + 1, 0);
+        node.life = node.life + 1;
+        node.rows = 0;
         if earlier.is_none() {
-            (node.tick, node.timer) = (None, None);
+            node.tick = None;
+            node.timer = None;
             node.seen.clear();
         }
         let earlier = earlier.map(|earlier| (earlier, self.now));

@@ -212,7 +212,9 @@ fn tokenizer_with(tokens: &[&str]) -> Tokenizer {
     let added = json["added_tokens"].as_array_mut().unwrap();
     for (id, content) in (260..).zip(tokens) {
         let mut token = added[0].clone();
-        (token["id"], token["content"], token["special"]) = (json!(id), json!(content), json!(false));
+        token["id"] = json!(id);
+        token["content"] = json!(content);
+        token["special"] = json!(false);
         token["normalized"] = (id % 2 == 0).into();
         added.push(token);
     }

@@ -130,7 +130,9 @@ impl OutputParser {
         if let Some((rest, state)) =
             markers.clone().find_map(|(marker, state)| Some((text.strip_prefix(marker)?, state)))
         {
-            (*text, self.state, self.space) = (rest, state, String::new());
+            *text = rest;
+            self.state = state;
+            self.space = String::new();
         } else if end == End::Open && markers.any(|(marker, _)| marker.starts_with(*text)) {
             return false;
         } else {
@@ -162,7 +164,8 @@ impl OutputParser {
         self.emit(text, at, parts);
         if marker == stop || interruption.is_some() {
             *text = text.strip_prefix(stop).unwrap_or(text);
-            (self.state, self.space) = (State::AfterReasoning, String::new());
+            self.state = State::AfterReasoning;
+            self.space = String::new();
             return true;
         }
         match self.calls.as_ref().map_or(Some(false), |calls| calls.begins_call(&text[marker.len()..], end)) {
@@ -194,7 +197,8 @@ impl OutputParser {
             0 => {
                 calls.push(held, end, parts);
                 *text = "";
-                (self.state, self.space) = (State::Content, String::new());
+                self.state = State::Content;
+                self.space = String::new();
             }
             drafts => {
                 self.emit(text, drafts, parts);

@@ -122,7 +122,8 @@ impl ToolCallParser {
                     Some((name, arguments)) => {
                         self.begin_call(name, parts);
                         parts.push(Part::Arguments(arguments.to_string()));
-                        (*text, self.state) = (&text[at..], State::Tail);
+                        *text = &text[at..];
+                        self.state = State::Tail;
                     }
                     None => self.emit_text(text, at, parts),
                 }
@@ -270,7 +271,8 @@ impl ToolCallParser {
                     (ToolCallFormat::Gemma, _) => Reader::Literal(LiteralReader::new(true)),
                     _ => Reader::Json(JsonScanner::default()),
                 };
-                (*text, self.state) = (&text[marker + at..], State::Arguments(reader, self.tool(&name)));
+                *text = &text[marker + at..];
+                self.state = State::Arguments(reader, self.tool(&name));
                 self.begin_call(name, parts);
             }
             Head::Whole => {

@@ -88,7 +88,8 @@ impl<V> State<V> {
         };
         let entry = self.entries.get_mut(&key).expect("an entry is not evicted while it is being computed");
         self.uses += 1;
-        (entry.last_use, entry.bytes) = (self.uses, bytes);
+        entry.last_use = self.uses;
+        entry.bytes = bytes;
         self.by_use.insert(self.uses, key);
         self.bytes += bytes;
         let mut evicted = Vec::new();

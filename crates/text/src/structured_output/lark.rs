@@ -187,7 +187,8 @@ impl<'a> Reader<'a> {
             ':' if !std::mem::replace(&mut current.has_colon, true) => {
                 if let Some(Token::TerminalName(name)) = current.body.pop_if(|it| matches!(it, Token::TerminalName(_)))
                 {
-                    (current.name, current.is_terminal) = (Some(name), true);
+                    current.name = Some(name);
+                    current.is_terminal = true;
                 }
                 return Ok(None);
             }
@@ -206,7 +207,8 @@ impl<'a> Reader<'a> {
                 Token::Repeat(self.take_count())
             }
             '~' => {
-                (self.outline.has_intersections, current.is_terminal) = (true, true);
+                self.outline.has_intersections = true;
+                current.is_terminal = true;
                 self.outline.depth += 1;
                 return Ok(None);
             }

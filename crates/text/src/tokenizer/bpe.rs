@@ -19,8 +19,10 @@ pub fn vocab<'a>(tokens: &[&'a str]) -> Vocab<'a> {
 /// Adds the vocabulary and the merges to the `model` of `fields`.
 pub fn define(mut fields: Value, tokens: &[&str], merges: &Merges<'_>) -> Value {
     let vocab: Map<_, _> = tokens.iter().enumerate().map(|(id, token)| ((*token).into(), id.into())).collect();
-    (fields["version"], fields["model"]["type"]) = ("2.0".into(), "BPE".into());
-    (fields["model"]["vocab"], fields["model"]["merges"]) = (vocab.into(), json!(merges));
+    fields["version"] = "2.0".into();
+    fields["model"]["type"] = "BPE".into();
+    fields["model"]["vocab"] = vocab.into();
+    fields["model"]["merges"] = json!(merges);
     fields
 }
 

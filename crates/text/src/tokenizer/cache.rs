@@ -43,7 +43,8 @@ impl PieceCache {
             return;
         }
         if self.young_bytes + bytes > capacity {
-            (self.old, self.old_bytes) = (std::mem::take(&mut self.young), std::mem::take(&mut self.young_bytes));
+            self.old = std::mem::take(&mut self.young);
+            self.old_bytes = std::mem::take(&mut self.young_bytes);
         }
         self.young_bytes += bytes;
         self.young.insert(key, tokens);

@@ -29,7 +29,8 @@ impl Definition {
             return Err(format!("a token id is not a number below {MAX_ID}").into());
         }
         // The engine enforces length limits.
-        (fields["padding"], fields["truncation"]) = (Value::Null, Value::Null);
+        fields["padding"] = Value::Null;
+        fields["truncation"] = Value::Null;
         keep_digit_rule(&mut fields["pre_tokenizer"]);
         let json = fields.to_string();
         fields["model"]["merges"].take();

@@ -118,7 +118,8 @@ impl Splitter {
                 tokens.next();
             };
             let piece = Piece { text: &text[start - context..end], context, end };
-            (start, context) = (end, next_context);
+            start = end;
+            context = next_context;
             Some(piece)
         })
     }

@@ -172,7 +172,8 @@ fn add_aliases(fields: &mut Value, specials: &BTreeMap<u32, AddedToken>) {
     }
     added.extend(specials.iter().map(|(id, token)| {
         let mut entry = definition::added_token(&alias(*id), false);
-        (entry["lstrip"], entry["rstrip"]) = (token.lstrip.into(), token.rstrip.into());
+        entry["lstrip"] = token.lstrip.into();
+        entry["rstrip"] = token.rstrip.into();
         entry
     }));
 }

@@ -108,7 +108,8 @@ impl Progress {
             0 => status_line(format_args!("running {total} requests")),
             _ => status_line(format_args!("resuming: {done} of {total} requests are done")),
         }
-        (self.started, self.logged) = (Instant::now(), Instant::now());
+        self.started = Instant::now();
+        self.logged = Instant::now();
         self.bar = ProgressBar::new(total).with_style(progress_style("{bar:20} {wide_msg}"));
     }
 

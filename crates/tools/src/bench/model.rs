@@ -109,7 +109,8 @@ where
     let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
     let blocks = groups.pool_blocks((blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4), batch);
     parts.memory.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
-    (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
+    parts.schedule.max_rows = longest.max(batch).max(1);
+    parts.schedule.max_sequences = batch;
     let rows = parts.schedule.max_rows;
     let bytes = share.weight_bytes(weights) as f64;
     parts.token_ranks = token_ranks;

@@ -210,7 +210,8 @@ fn loads(args: &Args) -> anyhow::Result<Vec<Load>> {
         let synthetic = Synthetic { requests: count, rate, prompt, output: answer, long_share: 0.0, long: prompt };
         let mut jobs = synthetic.jobs(args.seed);
         for job in jobs.iter_mut().filter(|_| !args.route.generates()) {
-            (job.prompt, job.output) = (job.prompt.saturating_mul(args.texts.into()), 0);
+            job.prompt = job.prompt.saturating_mul(args.texts.into());
+            job.output = 0;
         }
         if let Some(tokens) = args.shared_prefix {
             jobs.iter_mut().for_each(|job| (job.shared, job.shared_tokens) = (vec![0], tokens));

@@ -113,7 +113,8 @@ pub(super) fn run(args: &super::Args, build: &'static str) -> anyhow::Result<Exi
     fabric.key()?.shared()?;
     let mut bootstrap = options.join.bootstrap(Some(&rank), &fabric.cluster)?;
     let mut config = fabric.node(bootstrap.listen, 1.0, 1, false)?;
-    (config.rank, config.shares_cache) = (rank.rank, false);
+    config.rank = rank.rank;
+    config.shares_cache = false;
     // A slow machine must not look like a dead one.
     let patience = timeout / 2;
     config.tuning = Tuning { deadline: patience, lost_after: patience, suspicion: patience, ..config.tuning };

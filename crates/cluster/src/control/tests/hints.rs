@@ -43,7 +43,8 @@ impl DiskIndex for Disk {
 fn cluster(nodes: usize, loss: u32) -> (World, Arc<Disk>) {
     let mut world = World::new(1);
     let disk = Arc::new(Disk::default());
-    (world.max_delay, world.loss) = (2, loss);
+    world.max_delay = 2;
+    world.loss = loss;
     world.start(NodeSpec { host_blocks: 64, disk: Some(disk.clone()), ..NodeSpec::new("node-0", &[], 64) });
     for i in 1..nodes {
         world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], 64));
@@ -95,7 +96,8 @@ fn hints_of_every_tier_reach_eight_nodes_within_a_gossip_round() {
 #[test]
 fn replicas_converge_after_loss_reordering_a_partition_and_a_late_join() {
     let (mut world, disk) = cluster(4, 0);
-    (world.max_delay, world.loss) = (30, 10);
+    world.max_delay = 30;
+    world.loss = 10;
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let segments: Vec<_> = (0..1500).map(|_| segment(&mut rng, 0)).collect();
     let mut truth = BTreeMap::new();

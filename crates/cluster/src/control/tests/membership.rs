@@ -183,7 +183,9 @@ mod long {
                 let duration = ms(world.rng.random_range(200..4000));
                 world.run_for(duration);
             }
-            (world.loss, world.max_delay, world.cut) = (0, 30, Vec::new());
+            world.loss = 0;
+            world.max_delay = 30;
+            world.cut = Vec::new();
             world.run_for(ms(15_000));
             assert_eq!(with_missing_rows(&world), [0; 0], "seed {seed}");
         }

@@ -45,7 +45,8 @@ pub(super) fn row(instance: u64, total: u32, free: u32) -> Row {
 /// A memory-only node on CPUs whose speed has not been measured.
 fn lender(instance: u64, total: u32) -> Row {
     let mut row = Row { perf: None, ..row(instance, total, total) };
-    (row.tiers[0].tier, row.profile.role) = (Tier::Host, Role::Lender);
+    row.tiers[0].tier = Tier::Host;
+    row.profile.role = Role::Lender;
     row
 }
 
@@ -105,7 +106,8 @@ fn apply(market: &mut Market, demand: &mut Demand, moves: &[Move]) {
     }
     while let Some(&blocks) = demand.queue.first().filter(|blocks| **blocks as usize <= demand.free) {
         demand.running.push(held(demand.running.len() as u64, blocks, &[]));
-        (demand.free, demand.waiting) = (demand.free - blocks as usize, demand.waiting - 1);
+        demand.free = demand.free - blocks as usize;
+        demand.waiting = demand.waiting - 1;
         demand.queue.remove(0);
     }
 }

@@ -284,7 +284,8 @@ impl<R: Payload> Dispatcher<R> {
     /// The link to `node` has ended, and all of its requests look for other runners, the oldest first.
     fn lose(&mut self, now: Duration, node: NodeId, loss: &Loss, cluster: &impl Cluster<R>) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        (peer.link, peer.status) = (None, None);
+        peer.link = None;
+        peer.status = None;
         if std::mem::take(&mut peer.is_probed) || !peer.requests.is_empty() {
             peer.shunned_until = now + BACKOFF;
         }
@@ -409,7 +410,8 @@ impl<R: Payload> Dispatcher<R> {
             self.actions.push_back(DispatchAction::Note(id, DispatchNote::Forwarded(binding.node)));
         }
         self.actions.extend((!request.is_accepted).then_some(DispatchAction::Accepted(id, source)));
-        (request.has_place, request.is_accepted) = (true, true);
+        request.has_place = true;
+        request.is_accepted = true;
         request.search.accepted();
         if request.moves > 0 {
             // The runner's status now includes this request, so the next move can be priced.

@@ -86,7 +86,8 @@ impl RunnerLink {
 
 impl RunnerPeer {
     pub fn started(&mut self, now: Duration) {
-        (self.progressed, self.lateness) = (now, Default::default());
+        self.progressed = now;
+        self.lateness = Default::default();
         self.full.clear();
     }
 

@@ -140,7 +140,9 @@ impl Search {
     pub fn accepted(&mut self) {
         if !self.awaits_memory {
             self.refusing.clear();
-            (self.failure, self.waits_since, self.returns) = (None, None, 0);
+            self.failure = None;
+            self.waits_since = None;
+            self.returns = 0;
         }
     }
 
@@ -153,7 +155,9 @@ impl Search {
     pub fn progressed(&mut self, runner: Option<NodeId>) {
         self.stop_awaiting_memory();
         self.unexhausted.extend(runner);
-        (self.losses, self.too_long, self.is_hopeless) = (0, 0, false);
+        self.losses = 0;
+        self.too_long = 0;
+        self.is_hopeless = false;
         // It has outgrown what was too little elsewhere.
         self.lasting.take_if(|failure| failure.is_lack_of_memory());
     }

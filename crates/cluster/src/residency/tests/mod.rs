@@ -320,7 +320,8 @@ fn a_node_that_unloads_for_a_model_is_cheaper_than_one_that_would_have_to() {
 fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
     let with = |model, number, hourly_requests, occupancy| {
         let mut site = Node::serving(model).site(number);
-        (site.row.residents[0].hourly_requests, site.row.residents[0].occupancy) = (hourly_requests, occupancy);
+        site.row.residents[0].hourly_requests = hourly_requests;
+        site.row.residents[0].occupancy = occupancy;
         site
     };
     let cheapest = |sites: &[Site]| {

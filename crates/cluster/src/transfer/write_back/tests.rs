@@ -132,7 +132,8 @@ impl Cluster {
     fn next(&mut self, node: usize) -> Option<Offer> {
         let mut ledger = Ledger::default();
         for Node { pool, row, .. } in &mut self.nodes {
-            (row.tiers[0].free, row.tiers[0].cached) = (pool.obtainable() as u32, pool.table().counts().cached);
+            row.tiers[0].free = pool.obtainable() as u32;
+            row.tiers[0].cached = pool.table().counts().cached;
             ledger.merge(row.clone());
         }
         let directory = Directory::new(InstanceId(node as u64));
@@ -347,7 +348,8 @@ fn a_drain_waits_briefly_for_a_new_lender_to_divide_its_memory() {
     for divides in [true, false] {
         let mut cluster = Cluster::new(&[(Role::Engine, 8, 0.5), (Role::Lender, 8, 1.0)]);
         let names = fill(&cluster.nodes[0].pool, 1, 4);
-        (cluster.nodes[1].row.shape, cluster.nodes[1].row.others.shapeable_bytes) = (None, 1 << 20);
+        cluster.nodes[1].row.shape = None;
+        cluster.nodes[1].row.others.shapeable_bytes = 1 << 20;
         cluster.nodes[0].policy.drain();
         assert_eq!(cluster.next(0), None);
         assert!(!cluster.nodes[0].policy.is_drained());

@@ -69,7 +69,9 @@ impl Sums<'_> {
             let new_top = top[i].max(gate);
             let kept = (top[i] - new_top).exp();
             let weight = (gate - new_top).exp();
-            (top[i], total[i], sum[i]) = (new_top, total[i] * kept + weight, sum[i] * kept + weight * values[i]);
+            top[i] = new_top;
+            total[i] = total[i] * kept + weight;
+            sum[i] = sum[i] * kept + weight * values[i];
         }
     }
 

@@ -175,12 +175,14 @@ impl Layout {
                 let mut from = quad % whole * bits;
                 let mut len = bits - to;
                 if line >= bits {
-                    (line, from) = (taken / spare, 8 - spare + taken % spare);
+                    line = taken / spare;
+                    from = 8 - spare + taken % spare;
                     len = if len < 8 - from { len } else { 8 - from };
                     taken += len;
                 }
                 all[quad][piece] = Piece { line, from: from as u32, to: to as u32, mask: 255 >> (8 - len) << to };
-                (piece, to) = (piece + 1, to + len);
+                piece = piece + 1;
+                to = to + len;
             }
             quad += 1;
         }

@@ -106,7 +106,8 @@ impl Kernel for AppendPooled<'_> {
                             let new_top = top[i].max(gate);
                             let kept = (top[i] - new_top).exp();
                             let weight = (gate - new_top).exp();
-                            (sum[i], total[i]) = (sum[i] * kept + weight * key[i], total[i] * kept + weight);
+                            sum[i] = sum[i] * kept + weight * key[i];
+                            total[i] = total[i] * kept + weight;
                             top[i] = new_top;
                         }
                     }
@@ -127,7 +128,8 @@ pub(super) fn expand(groups: &[f32], pooling: usize, rest: Range<usize>, row: &m
     row.fill(0.0);
     let (scores, positions) = row.split_at_mut(row.len() / 2);
     for (index, (position, score)) in selected_positions(groups).zip(groups).flat_map(members).chain(rest).enumerate() {
-        (scores[index], positions[index]) = (score, (position + 1) as f32);
+        scores[index] = score;
+        positions[index] = (position + 1) as f32;
     }
 }
 

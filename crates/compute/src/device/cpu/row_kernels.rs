@@ -121,7 +121,8 @@ pub(super) unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::
             }
             Gating::Limited(limit) => {
                 gate = S::min(gate, S::splat(limit));
-                (z, up) = (gate, S::max(S::min(up, S::splat(limit)), S::splat(-limit)));
+                z = gate;
+                up = S::max(S::min(up, S::splat(limit)), S::splat(-limit));
             }
             Gating::SquaredRelu => return S::mul(S::max(S::splat(0.0), up), up),
             Gating::Xielu { positive, negative, beta, eps } => {

@@ -62,7 +62,8 @@ impl Microkernel for Winograd {
         let (packed, terms) = strip.split_at_mut(weights.len() * STRIP);
         packed[lane..].iter_mut().step_by(STRIP).zip(weights).for_each(|(to, weight)| *to = weight * inverse);
         let pair = |two: &[f32]| f64::from(two[lane]) * f64::from(two[STRIP + lane]);
-        (terms[lane], terms[STRIP + lane]) = (packed.chunks(2 * STRIP).map(pair).sum::<f64>() as f32, scale);
+        terms[lane] = packed.chunks(2 * STRIP).map(pair).sum::<f64>() as f32;
+        terms[STRIP + lane] = scale;
     }
 
     unsafe fn pack(tile: &mut Tile, row: usize, x: &[f32], next: *const f32) {
@@ -110,7 +111,8 @@ impl Tile {
         for (to, vector) in self.rows[row].iter_mut().zip(vectors) {
             *to = _mm256_mul_ps(load(vector), _mm256_set1_ps(inverse));
         }
-        (self.pairs[row], self.scales[row]) = (-0.5 * sum(pairs) * inverse * inverse, scale);
+        self.pairs[row] = -0.5 * sum(pairs) * inverse * inverse;
+        self.scales[row] = scale;
     }
 }
 

@@ -73,7 +73,9 @@ impl Outlook {
             if !with.gains(chance, self.row_ns, 1.0) {
                 break;
             }
-            (with.tokens, with.ns, lowest) = (with.tokens + chance, with.ns + self.row_ns, Some(chance));
+            with.tokens = with.tokens + chance;
+            with.ns = with.ns + self.row_ns;
+            lowest = Some(chance);
         }
         lowest.filter(|_| self.gains(with.tokens - self.tokens, with.ns - self.ns, MIN_GAIN)).inspect(|_| *self = with)
     }

@@ -276,7 +276,8 @@ impl Speculation {
         if std::mem::replace(&mut context.considered, version) == version {
             return None;
         }
-        (context.is_drafted, context.length) = (false, tokens.len());
+        context.is_drafted = false;
+        context.length = tokens.len();
         let Context { lookup, matches, .. } = context;
         let shared = &mut self.match_rates;
         lookup.extend(tokens, known, |length, is_right| {

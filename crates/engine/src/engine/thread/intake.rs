@@ -216,7 +216,8 @@ impl<B: Backend> Engine<B> {
                 if invitation.tokens as usize > self.config.max_model_len
                     || !self.prepare_to_help(invitation.variant) =>
             {
-                (invitation.tokens, invitation.variant) = (0, Variant::default());
+                invitation.tokens = 0;
+                invitation.variant = Variant::default();
             }
             _ => {}
         }

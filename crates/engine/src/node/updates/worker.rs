@@ -373,7 +373,8 @@ impl Worker {
             if let Serving::Version(version) = replica.serving() {
                 snapshot.version.clone_from(version);
             }
-            (snapshot.serving, snapshot.pending) = (Some(replica.serving().clone()), replica.pending());
+            snapshot.serving = Some(replica.serving().clone());
+            snapshot.pending = replica.pending();
             snapshot.has_joined = replica.has_joined();
             let known = replica.digest();
             let weights = replica.weights().as_ref().map(short_hash);

@@ -220,7 +220,8 @@ impl Exchange {
             tracing::warn!(rank = self.all[index].rank, reason, "reading the weights without a rank");
         }
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
-        (fetch.from, fetch.since) = (from, Instant::now());
+        fetch.from = from;
+        fetch.since = Instant::now();
         match from {
             Some(index) => self.request(index, id).unwrap_or_else(|error| self.lose(index, &error.to_string())),
             None => self.read_storage(id),

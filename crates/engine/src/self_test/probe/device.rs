@@ -86,7 +86,8 @@ impl<D: Probed> Steps for Probe<D> {
         lanes: &[LaneRows<'_>],
     ) -> Result<Pass> {
         self.slots = step.groups().map(|group| group.slots.to_vec()).collect();
-        (self.rows, self.residual) = (step.slots.len(), None);
+        self.rows = step.slots.len();
+        self.residual = None;
         self.residual_before.clear();
         self.step_start = self.tape.len();
         let pass = self.device.begin_step(positions, step, pool, lanes);
@@ -145,7 +146,8 @@ impl<D: Probed> LayerKernels for Probe<D> {
             Ok(())
         });
         self.device.gather(&x.lock(), rows, &mut out.lock());
-        (self.rows, self.residual) = (rows.len(), Some(out.share()));
+        self.rows = rows.len();
+        self.residual = Some(out.share());
     }
 
     forward! {

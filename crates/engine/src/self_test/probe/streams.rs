@@ -72,7 +72,8 @@ impl<D: Probed> StreamKernels for Probe<D> {
                 StreamWrite::AddTo(stream) => write(StreamWrite::AddTo(stream)),
                 StreamWrite::Fill => {
                     write(StreamWrite::Fill);
-                    (probe.residual, probe.residual_before) = (Some(streams.share()), Vec::new());
+                    probe.residual = Some(streams.share());
+                    probe.residual_before = Vec::new();
                 }
             }
             probe.check_residual(Stage::Residual)

@@ -86,7 +86,8 @@ impl Catalog {
                 _ => {}
             }
         }
-        (self.scanned_version, self.writes_since_scan) = (version, 0);
+        self.scanned_version = version;
+        self.writes_since_scan = 0;
         Ok(())
     }
 

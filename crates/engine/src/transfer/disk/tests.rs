@@ -251,7 +251,8 @@ fn intact_kv_under_another_name_fails_its_checksum() {
     let (dir, pack, names) = one_pack();
     let mut bytes = fs::read(&pack).unwrap();
     let mut header = Header::decode(&bytes).unwrap();
-    (header.entries[0].name, header.entries[1].name) = (names[1], names[0]);
+    header.entries[0].name = names[1];
+    header.entries[1].name = names[0];
     let encoded = header.encode();
     bytes[..encoded.len()].copy_from_slice(&encoded);
     fs::write(&pack, bytes).unwrap();

@@ -55,7 +55,8 @@ impl<D: Device> Recurrent<D> {
         if let Some([a, z]) = slots.by_channel {
             let a = LowRank::load(loader, [P::DeltaADown, P::DeltaA].map(at), a)?;
             let z = LowRank::load(loader, [P::DeltaZDown, P::DeltaZ].map(at), z)?;
-            (conv, by_channel) = (&[P::DeltaQConv, P::DeltaKConv, P::DeltaVConv], Some([a, z]));
+            conv = &[P::DeltaQConv, P::DeltaKConv, P::DeltaVConv];
+            by_channel = Some([a, z]);
         }
         let conv_bias = loader.has(at(P::MambaConvBias));
         let net = DeltaNet {

@@ -208,7 +208,8 @@ impl LiteralReader {
         if key.is_empty() || !rest.starts_with([':', '=']) {
             return Err(Head::Invalid);
         }
-        (self.key, self.state) = (key.trim().to_owned(), State::Colon);
+        self.key = key.trim().to_owned();
+        self.state = State::Colon;
         *out += &Value::from(key.trim()).to_string();
         Ok(rest)
     }

@@ -171,7 +171,8 @@ async fn open_loop(
                 let job = request.job.clone();
                 let number = request.number;
                 let Ok(body) = tokio::task::spawn_blocking(move || builder.body(&job, number)).await else { return };
-                (request.body, request.due) = (Some(body), Some(due.max(Instant::now())));
+                request.body = Some(body);
+                request.due = Some(due.max(Instant::now()));
                 sleep_until(due.into()).await;
             }
             send(&requester, request, &outcomes).await;

@@ -78,7 +78,8 @@ impl TestModel {
         let mut model = Self { files: load::open(dir.path())?, device, expected: Vec::new() };
         let mut alone =
             NodeConfig { fabric: FabricChoice::Loopback, require_rdma: false, ports: None, ..config.clone() };
-        (alone.trust.cluster, alone.rdma) = (format!("{:x}", rand::random::<u64>()), Default::default());
+        alone.trust.cluster = format!("{:x}", rand::random::<u64>());
+        alone.rdma = Default::default();
         alone.fabric_listen.set_port(0);
         model.expected = model.generate(&alone, AMPLE_TOKENS, timeout, |_| Ok(()), |_| Ok(()))?.0;
         Ok(model)
@@ -169,7 +170,8 @@ impl TestModel {
 
     /// The debtor's part.
     pub fn borrow(&self, mut config: NodeConfig, on_gpu: bool, partner: &mut Partner<'_>) -> Result<Attention> {
-        (config.join, config.lend) = (vec![partner.address()?], 0.0);
+        config.join = vec![partner.address()?];
+        config.lend = 0.0;
         let deadline = partner.deadline;
         let prepare = |node: &Instance| {
             let unseen = "the nodes did not find each other; is UDP blocked between them?";
