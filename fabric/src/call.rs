@@ -54,8 +54,14 @@ pub struct Messenger {
 impl Messenger {
     /// A connection that delivers a message of more than `limit` bytes is closed.
     pub fn new(transport: Box<dyn Transport>, limit: usize) -> Self {
-        let (connections, events) = Default::default();
-        Self { transport, connections, limit, events, heartbeat: None, polled: Instant::now() }
+        Self {
+            transport,
+            connections: Default::default(),
+            limit,
+            events: Default::default(),
+            heartbeat: None,
+            polled: Instant::now(),
+        }
     }
 
     /// Shows the peers at this interval that this side is polling, so that their deadlines detect only its silence.

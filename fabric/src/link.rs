@@ -62,8 +62,16 @@ impl<W: ControlMessage> Link<W> {
     }
 
     fn new(socket: OwnedFd, session: Session, target: Option<Address>) -> Self {
-        let (early, out, sealed, plain) = Default::default();
-        Self { socket, session, target, early, out, sealed, plain, message_type: PhantomData }
+        Self {
+            socket,
+            session,
+            target,
+            early: Default::default(),
+            out: Default::default(),
+            sealed: Default::default(),
+            plain: Default::default(),
+            message_type: PhantomData,
+        }
     }
 
     /// The socket, for registration with epoll.

@@ -127,14 +127,26 @@ pub fn outputs(EngineRequest { prompt, resume, prompt_logprobs, max_tokens, .. }
 const POOL: u32 = 100_000;
 
 fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
-    let (host, location, rank, layout, control, creditor, cache, http, updates) = Default::default();
     let role = Role::Engine;
     let model = Some(WEIGHTS);
     let peers = Some(address.to_string());
     Row {
         instance: InstanceId(instance),
         stamp: Default::default(),
-        profile: Profile { role, model, host, location, rank, layout, control, creditor, cache, http, peers, updates },
+        profile: Profile {
+            role,
+            model,
+            host: Default::default(),
+            location: Default::default(),
+            rank: Default::default(),
+            layout: Default::default(),
+            control: Default::default(),
+            creditor: Default::default(),
+            cache: Default::default(),
+            http: Default::default(),
+            peers,
+            updates: Default::default(),
+        },
         service: Service::Serving,
         shape: Some(KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 }),
         is_unloading: false,

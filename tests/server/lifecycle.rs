@@ -291,8 +291,7 @@ fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
 fn status_command_uses_the_api_key() {
     let server = Server::with(toy::state(Some(fixed_model("x"))).with_api_key(Some("secret")));
     let api_key = Some("secret".into());
-    let trust = Default::default();
-    let mut args = status::Args { url: server.url(), json: false, watch: false, api_key, trust };
+    let mut args = status::Args { url: server.url(), json: false, watch: false, api_key, trust: Default::default() };
     status::run(args.clone()).unwrap();
     args.api_key = None;
     let error = format!("{:#}", status::run(args).unwrap_err());

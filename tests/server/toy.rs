@@ -267,13 +267,12 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<StatsSou
         return Node::new(member, residence, Vec::new(), monitor, ready);
     };
     let names = [vec![name], aliases].concat();
-    let (adapters, routes, activity) = Default::default();
     let own = OwnModel {
         names,
         default_name: None,
         root,
-        adapters,
-        routes,
+        adapters: Default::default(),
+        routes: Default::default(),
         reuses_prefixes: true,
         is_batch_invariant: false,
     };
@@ -314,7 +313,7 @@ pub fn state_in(member: Membership, model: Option<Model>, stats: Option<StatsSou
         monitor: monitor.clone(),
         ready: ready.clone(),
         discovers_until: Instant::now(),
-        activity,
+        activity: Default::default(),
     };
     let residence = Residence::of_loaded(&member, Some(&own.names[0]));
     Node::new(member, residence, vec![(own, packed)], monitor, ready).with_instance(instance)

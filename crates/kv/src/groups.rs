@@ -296,8 +296,16 @@ impl LayerGroups {
         widest: AttentionShape,
         pool_layers: usize,
     ) -> Self {
-        let (windows, state_rows, members, state_row_bytes, index) = Default::default();
-        Self { layers, widest, pool_layers, windows, state_rows, members, state_row_bytes, index }
+        Self {
+            layers,
+            widest,
+            pool_layers,
+            windows: Default::default(),
+            state_rows: Default::default(),
+            members: Default::default(),
+            state_row_bytes: Default::default(),
+            index: Default::default(),
+        }
     }
 
     /// Puts all layers in group 0, and gives each layer with its own KV a pool layer.

@@ -89,17 +89,16 @@ impl ModelHost {
                 }
                 Some(_) => {}
                 None => {
-                    let (is_followed, facts, observed, setup, keeper, received) = Default::default();
                     inner.latest.push(Latest {
                         id,
                         own,
-                        is_followed,
+                        is_followed: Default::default(),
                         packed,
-                        facts,
-                        observed,
-                        setup,
-                        keeper,
-                        received,
+                        facts: Default::default(),
+                        observed: Default::default(),
+                        setup: Default::default(),
+                        keeper: Default::default(),
+                        received: Default::default(),
                     });
                 }
             }

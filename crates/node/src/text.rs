@@ -114,8 +114,15 @@ pub struct ModelText {
 impl ModelText {
     /// With the default options.
     pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, compiler: Arc<GrammarCompiler>) -> Self {
-        let (variables, parsers) = Default::default();
-        Self { tokenizer, chat, compiler, variables, trusts_templates: false, parsers, images: None }
+        Self {
+            tokenizer,
+            chat,
+            compiler,
+            variables: Default::default(),
+            trusts_templates: false,
+            parsers: Default::default(),
+            images: None,
+        }
     }
 
     /// The model's chat template, or a request's `replacement`.

@@ -36,8 +36,17 @@ impl Timings {
     /// `arrived` is the arrival time of the HTTP request.
     pub fn new(metrics: Weak<Metrics>, arrived: Instant, prompt_tokens: usize) -> Self {
         let submitted = Instant::now();
-        let (started, first, last) = Default::default();
-        Self { metrics, arrived, submitted, started, first, last, prompt_tokens, tokens: 0, resumed: 0 }
+        Self {
+            metrics,
+            arrived,
+            submitted,
+            started: Default::default(),
+            first: Default::default(),
+            last: Default::default(),
+            prompt_tokens,
+            tokens: 0,
+            resumed: 0,
+        }
     }
 
     /// For a runner, at which the choice may have waited elsewhere, and may have got this many `tokens`.

@@ -114,8 +114,14 @@ fn work(lengths: &[u32]) -> (u64, u64) {
 impl EncoderQueue {
     pub fn new(limits: EncoderLimits) -> Self {
         let cost = PromptCost::new(limits.longest_step.map_or(1.0, |limit| limit.as_nanos() as f64 / FIRST_ROWS));
-        let (jobs, tenants) = Default::default();
-        Self { limits, cost, has_busy_neighbor: false, jobs, tenants, backlog: (0, 0) }
+        Self {
+            limits,
+            cost,
+            has_busy_neighbor: false,
+            jobs: Default::default(),
+            tenants: Default::default(),
+            backlog: (0, 0),
+        }
     }
 
     /// Queues a job whose inputs have these `lengths` in tokens. It must have an input, and a new id.

@@ -60,18 +60,17 @@ pub struct StateTable {
 impl StateTable {
     /// Checkpoints lie only at multiples of `alignment`.
     pub(super) fn new(size: usize, alignment: usize, block_tokens: usize, prompt_tokens: usize) -> Self {
-        let (current, successor, held, wanted) = Default::default();
         let grid = (size / GRID_RATIO).next_power_of_two().next_multiple_of(alignment);
         let mut table = Self {
             size,
             grid,
             block_tokens,
             prompt_tokens,
-            current,
-            successor,
-            held,
+            current: Default::default(),
+            successor: Default::default(),
+            held: Default::default(),
             completed: 0,
-            wanted,
+            wanted: Default::default(),
             moving: None,
             latest: [None; 2],
         };

@@ -203,20 +203,19 @@ impl Endpoint {
         // SAFETY: `FI_GETWAIT` on an `FI_WAIT_FD` queue writes one int.
         let has_fd = waitable && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut wait_fd).cast()) } == 0;
         let wait_fd = (has_fd && wait_fd >= 0).then_some(wait_fd);
-        let (slabs, peers) = Default::default();
         Ok(Self {
             ep,
             cq,
             eq,
             av,
-            slabs,
+            slabs: Default::default(),
             domain,
             fabric,
             lib,
             max_message: info.max_message(),
             info,
             vnis,
-            peers,
+            peers: Default::default(),
             wait_fd,
         })
     }

@@ -50,8 +50,17 @@ pub struct Slots {
 impl Slots {
     /// Creates an empty pool, which grows on demand.
     pub fn new(id: EndpointId, endpoint: Endpoint) -> Self {
-        let (states, free, waiting, stalled) = Default::default();
-        Self { id, endpoint, states, free, connections: 0, receives: 0, waiting, stalled, failed: false }
+        Self {
+            id,
+            endpoint,
+            states: Default::default(),
+            free: Default::default(),
+            connections: 0,
+            receives: 0,
+            waiting: Default::default(),
+            stalled: Default::default(),
+            failed: false,
+        }
     }
 
     /// Returns true if a lost message may hold back all later ones between this endpoint and the one at `address`.

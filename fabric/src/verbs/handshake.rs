@@ -88,8 +88,15 @@ pub struct Handshake {
 
 impl Handshake {
     pub fn accept() -> Self {
-        let (hello, early) = Default::default();
-        Self { stage: Stage::AwaitingHello, search: None, hello, offers: 0, rail: 0, local: None, early }
+        Self {
+            stage: Stage::AwaitingHello,
+            search: None,
+            hello: Default::default(),
+            offers: 0,
+            rail: 0,
+            local: None,
+            early: Default::default(),
+        }
     }
 
     pub fn connect(link: &mut Link<Control>, target: Address, hello: &[u8]) -> Result<Self> {

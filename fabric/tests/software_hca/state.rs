@@ -314,8 +314,15 @@ pub static ACKNOWLEDGED: Condvar = Condvar::new();
 pub fn lock() -> MutexGuard<'static, Hca> {
     static HCA: OnceLock<Mutex<Hca>> = OnceLock::new();
     let hca = HCA.get_or_init(|| {
-        let (cut, held, silent, full) = Default::default();
-        let device = |at| Device { up: true, cut, held, silent, full, rail: 0, addresses: Addresses::initial(at) };
+        let device = |at| Device {
+            up: true,
+            cut: Default::default(),
+            held: Default::default(),
+            silent: Default::default(),
+            full: Default::default(),
+            rail: 0,
+            addresses: Addresses::initial(at),
+        };
         Mutex::new(Hca { devices: (0..Settings::get().devices).map(device).collect(), ..Hca::default() })
     });
     hca.lock().unwrap_or_else(PoisonError::into_inner)

@@ -203,8 +203,15 @@ impl<P> Receiver<P> {
     pub fn new(config: &Config) -> Self {
         let &Config { timeout, chunk_bytes, .. } = config;
         let slots = slots(config.adapters.len());
-        let (transfers, requests, copies) = Default::default();
-        Self { timeout, chunk_bytes, slots, free: (0..slots).rev().collect(), transfers, requests, copies }
+        Self {
+            timeout,
+            chunk_bytes,
+            slots,
+            free: (0..slots).rev().collect(),
+            transfers: Default::default(),
+            requests: Default::default(),
+            copies: Default::default(),
+        }
     }
 
     /// Returns the transfer's id, and its only copy if it is within this node.

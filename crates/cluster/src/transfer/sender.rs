@@ -65,8 +65,15 @@ impl Sender {
         let &Config { timeout, chunk_bytes, .. } = config;
         let adapters = config.adapters.clone();
         let free = (0..slots(adapters.len())).rev().collect();
-        let (requests, copies) = Default::default();
-        Self { adapters, timeout, chunk_bytes, free, requests, last_request: 0, copies }
+        Self {
+            adapters,
+            timeout,
+            chunk_bytes,
+            free,
+            requests: Default::default(),
+            last_request: 0,
+            copies: Default::default(),
+        }
     }
 
     pub fn handle_get(&mut self, link: LinkId, get: Get) -> Result<(), LinkError> {

@@ -66,8 +66,15 @@ impl<A> Keeper<A> {
             return false;
         }
         if self.get(group).is_none() {
-            let (state, adapters, digest, merged) = Default::default();
-            self.0.push((group, Kept { state, adapters, digest, merged }));
+            self.0.push((
+                group,
+                Kept {
+                    state: Default::default(),
+                    adapters: Default::default(),
+                    digest: Default::default(),
+                    merged: Default::default(),
+                },
+            ));
             self.0.drain(..self.0.len().saturating_sub(MAX_GROUPS));
         }
         let kept = self.get_mut(group).expect("the group has a copy");

@@ -127,7 +127,6 @@ impl Replica {
     /// The instance has started with the weights at `path`, which have this `hash`.
     pub fn new(own: InstanceId, path: String, hash: Hash) -> Self {
         let state = State::default();
-        let (peers, awaited, compared, proposals, trials, unanswered, outputs) = Default::default();
         let digest = state.digest();
         let local = Local::new(path, hash);
         let joining = None;
@@ -137,16 +136,16 @@ impl Replica {
             state,
             digest,
             serial: 1,
-            peers,
-            awaited,
-            compared,
+            peers: Default::default(),
+            awaited: Default::default(),
+            compared: Default::default(),
             local,
-            proposals,
-            trials,
-            unanswered,
+            proposals: Default::default(),
+            trials: Default::default(),
+            unanswered: Default::default(),
             joining,
             has_joined,
-            outputs,
+            outputs: Default::default(),
         }
     }
 

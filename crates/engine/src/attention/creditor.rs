@@ -94,7 +94,6 @@ impl Creditor {
         gate_timeout: Duration,
     ) -> Self {
         let lanes = creditor::Creditor::new(loans);
-        let (offered, mapping, echo, stores, events) = Default::default();
         Self {
             transport,
             kernel,
@@ -102,13 +101,13 @@ impl Creditor {
             exported: None,
             checked: Vec::new(),
             plans: 0,
-            offered,
-            mapping,
-            echo,
-            stores,
+            offered: Default::default(),
+            mapping: Default::default(),
+            echo: Default::default(),
+            stores: Default::default(),
             ahead: Ahead::new(gate_timeout),
             stats,
-            events,
+            events: Default::default(),
         }
     }
 

@@ -58,7 +58,6 @@ impl<'a> TurnHook<'a> {
         let by_layer = !batch.is_decode();
         let waited = Duration::ZERO;
         let first = slices.first().filter(|_| by_layer).map_or(Point::END, |slice| slice.needed_at);
-        let (layer, received, provided, failure) = Default::default();
         let mut hook = Self {
             debtor,
             transfers,
@@ -66,11 +65,11 @@ impl<'a> TurnHook<'a> {
             slices,
             is_cancelled,
             by_layer,
-            layer,
-            received,
-            provided,
+            layer: Default::default(),
+            received: Default::default(),
+            provided: Default::default(),
             waited,
-            failure,
+            failure: Default::default(),
         };
         // The step starts after the predecessor's, because engines that share a GPU enqueue one step at a time.
         hook.receive(first);

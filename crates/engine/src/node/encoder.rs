@@ -52,9 +52,10 @@ impl Instance {
         let identity = Some(identity::of_model(&model, hash, None, [fingerprint; 2], SIZES));
 
         let instance = node.next_instance();
-        let (creditors, host_creditors, cache) = Default::default();
+        let cache = Default::default();
         let cleared_at = node.view().cleared_at();
-        let sockets = Sockets { node, instance, creditors, host_creditors, cache };
+        let sockets =
+            Sockets { node, instance, creditors: Default::default(), host_creditors: Default::default(), cache };
         let mut assembly = Assembly::new(config, sockets, PoolSource::Nothing, Role::Engine)?;
         assembly.config.profile.model = Some(fingerprint);
         assembly.config.is_isolated = true;

@@ -38,14 +38,13 @@ pub struct Observed {
 
 impl From<&NodeControl> for Observed {
     fn from(node: &NodeControl) -> Self {
-        let (ranks, exchange, disk) = Default::default();
         Self {
             view: node.view().clone(),
             stats: Arc::new(Default::default),
-            ranks,
+            ranks: Default::default(),
             gpu_features: json!([]),
-            exchange,
-            disk,
+            exchange: Default::default(),
+            disk: Default::default(),
         }
     }
 }

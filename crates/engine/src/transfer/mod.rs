@@ -185,8 +185,14 @@ impl TransferService {
         let staging = Staging::new(pools().first().map(Arc::as_ref), config.slots());
         let state =
             Mutex::new(State { transfers: Transfers::new(config), queues: Some(queues), wakes_at: Duration::ZERO });
-        let (changed, listener) = Default::default();
-        let shared = Arc::new(Shared { state, changed, start: Instant::now(), staging, disk, listener });
+        let shared = Arc::new(Shared {
+            state,
+            changed: Default::default(),
+            start: Instant::now(),
+            staging,
+            disk,
+            listener: Default::default(),
+        });
 
         let addresses = transports.iter().map(|transport| transport.address()).collect();
         let running = Running { shared, addresses, threads: Mutex::default() };

@@ -89,10 +89,10 @@ impl Steering {
             Some(_) => Reasoning::Awaited,
         };
         let longest = rules.iter().flat_map(|rules| rules.sequences()).map(Vec::len).max().unwrap_or(0);
-        let least = Default::default();
         let recent = Vec::new();
         let given = bias.len();
-        let mut steering = Self { rules, least, generated: 0, recent, longest, reasoning, bias, given };
+        let mut steering =
+            Self { rules, least: Default::default(), generated: 0, recent, longest, reasoning, bias, given };
         generated.iter().for_each(|token| steering.follow(*token));
         steering.update_bias();
         steering

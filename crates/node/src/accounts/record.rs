@@ -67,10 +67,19 @@ fn shortened(text: &str) -> String {
 
 impl RequestRecord {
     pub fn new(id: Arc<str>, origin: RequestOrigin, accounts: Option<Arc<Accounts>>) -> Arc<Self> {
-        let (holder, started, first_token, tokens, details) = Default::default();
         let origin = RequestOrigin { forwarded_for: origin.forwarded_for.as_deref().map(shortened), ..origin };
         let arrived = (Instant::now(), SystemTime::now());
-        Arc::new(Self { id, accounts, origin, arrived, holder, started, first_token, tokens, details })
+        Arc::new(Self {
+            id,
+            accounts,
+            origin,
+            arrived,
+            holder: Default::default(),
+            started: Default::default(),
+            first_token: Default::default(),
+            tokens: Default::default(),
+            details: Default::default(),
+        })
     }
 
     /// For a request of the node's own process that does not come through HTTP.

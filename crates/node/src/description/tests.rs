@@ -13,7 +13,6 @@ fn parts(max_len: usize) -> DescriptionParts {
     let dir = tempfile::tempdir().unwrap();
     write_tokenizer(dir.path(), 320).unwrap();
     let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
-    let (defaults, policy) = Default::default();
     let special = [("eos_token".to_owned(), json!("."))].into_iter().collect();
     DescriptionParts {
         tokenizer,
@@ -28,10 +27,10 @@ fn parts(max_len: usize) -> DescriptionParts {
             input_vocab: 320,
             hidden: 8,
             eos: vec![1],
-            defaults,
+            defaults: Default::default(),
             embedding: None,
             pooler: Default::default(),
-            policy,
+            policy: Default::default(),
         },
     }
 }

@@ -63,8 +63,13 @@ struct Link {
 impl DispatchDriver {
     pub fn new(member: &Membership) -> Self {
         let dispatcher = Dispatcher::new(member.directory.clone());
-        let (clients, links) = Default::default();
-        let inner = Mutex::new(Inner { dispatcher, clients, links, last_id: 0, timeout: None });
+        let inner = Mutex::new(Inner {
+            dispatcher,
+            clients: Default::default(),
+            links: Default::default(),
+            last_id: 0,
+            timeout: None,
+        });
         Self { inner, start: Instant::now(), sooner: Notify::new(), runtime: OnceLock::new() }
     }
 

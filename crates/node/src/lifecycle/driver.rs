@@ -97,8 +97,18 @@ impl LifecycleDriver {
         memory: Option<Instance>,
     ) -> Self {
         let seats = Seats::new(around.control.clone());
-        let (residents, unloading, retained, is_introduced, failure) = Default::default();
-        Self { around, orders, loaders, seats, memory, residents, unloading, retained, is_introduced, failure }
+        Self {
+            around,
+            orders,
+            loaders,
+            seats,
+            memory,
+            residents: Default::default(),
+            unloading: Default::default(),
+            retained: Default::default(),
+            is_introduced: Default::default(),
+            failure: Default::default(),
+        }
     }
 
     /// Returns when the node has an instance, which takes no requests yet.

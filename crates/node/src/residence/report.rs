@@ -37,8 +37,12 @@ pub struct ResidenceCounters {
 
 impl Default for ResidenceCounters {
     fn default() -> Self {
-        let (loads, failures, swapping) = Default::default();
-        Self { loads, failures, swapping, waits: Histogram::new(exponential_buckets(0.125, 2.0, 15)) }
+        Self {
+            loads: Default::default(),
+            failures: Default::default(),
+            swapping: Default::default(),
+            waits: Histogram::new(exponential_buckets(0.125, 2.0, 15)),
+        }
     }
 }
 

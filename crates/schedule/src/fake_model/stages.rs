@@ -46,8 +46,15 @@ impl Stages {
     pub fn new(mut world: World, count: usize) -> Self {
         let mode = Mode { stages: count, ..world.scheduler.memory.mode };
         world.scheduler = world.scheduler.with_mode(mode);
-        let (steps, named, logits, rows) = Default::default();
-        Self { world, count, steps, named, logits, rows, discarded: 0 }
+        Self {
+            world,
+            count,
+            steps: Default::default(),
+            named: Default::default(),
+            logits: Default::default(),
+            rows: Default::default(),
+            discarded: 0,
+        }
     }
 
     pub fn in_flight(&self) -> usize {

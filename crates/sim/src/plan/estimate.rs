@@ -204,8 +204,18 @@ pub(super) fn run(
         let pool = pool / (batches / cell.instances().1) as u64;
         let requests = model.load.numbers(window.unwrap_or(&whole)).step_by(batches).map(|at| model.load.request(at));
         let waiting = requests.map(|request| Request { at: request.at / speed, ..request }).collect();
-        let (decoding, started, per_token) = Default::default();
-        Queue { cost, pool, held: 0, waiting, computed: None, decoding, started, steps: 0, keys: 0, per_token }
+        Queue {
+            cost,
+            pool,
+            held: 0,
+            waiting,
+            computed: None,
+            decoding: Default::default(),
+            started: Default::default(),
+            steps: 0,
+            keys: 0,
+            per_token: Default::default(),
+        }
     };
     let mut queues = Vec::from_iter(costs(models, cell).zip(pools).map(queue));
     let start = window.map_or(0.0, |it| it.start / speed);

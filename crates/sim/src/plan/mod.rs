@@ -159,8 +159,15 @@ pub struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     pub fn new(models: &'a [ModelProfile], objectives: Objectives) -> Self {
-        let (estimates, ceilings, failures, corrections) = Default::default();
-        Self { models, objectives, sharing: Sharing::Pooled, estimates, ceilings, failures, corrections }
+        Self {
+            models,
+            objectives,
+            sharing: Sharing::Pooled,
+            estimates: Default::default(),
+            ceilings: Default::default(),
+            failures: Default::default(),
+            corrections: Default::default(),
+        }
     }
 
     /// A new planner for the same models, whose layouts share no more than this.

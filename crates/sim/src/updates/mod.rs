@@ -102,11 +102,20 @@ fn is_loaded(row: &Row) -> bool {
 
 impl Updates {
     pub fn new(now: Duration, own: InstanceId) -> Self {
-        let (keeper, member, has_news, observed, listed) = Default::default();
         let catch_up = CatchUp::Waiting;
         let round = Err(now);
         let calls = Calls::new(own.node());
-        Self { keeper, member, catch_up, has_news, observed, listed, round, calls, next_tick: now }
+        Self {
+            keeper: Default::default(),
+            member: Default::default(),
+            catch_up,
+            has_news: Default::default(),
+            observed: Default::default(),
+            listed: Default::default(),
+            round,
+            calls,
+            next_tick: now,
+        }
     }
 
     pub fn takes(updates: Option<&Self>, arrival: &Arrival<SimPayload>) -> bool {

@@ -207,8 +207,17 @@ impl ChatTemplate {
                 )
                 .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
-        let (needs_parts, separators, efforts) = Default::default();
-        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts, separators, efforts }) })
+        Ok(Self {
+            shared: Arc::new(Shared {
+                environment,
+                source,
+                parts,
+                special,
+                needs_parts: Default::default(),
+                separators: Default::default(),
+                efforts: Default::default(),
+            }),
+        })
     }
 
     /// Compiles `template` with this template's special tokens.

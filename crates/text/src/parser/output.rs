@@ -51,8 +51,15 @@ impl OutputParser {
         // The grammar of strict tools does not constrain such a call, so with them it remains reasoning.
         let early_call =
             config.call_format.filter(|_| !config.tools.iter().any(|tool| tool.strict)).map(|it| it.opening());
-        let (space, held) = Default::default();
-        Self { reasoning_mode: config.reasoning_mode, early_call, calls, channels, space, held, state }
+        Self {
+            reasoning_mode: config.reasoning_mode,
+            early_call,
+            calls,
+            channels,
+            space: Default::default(),
+            held: Default::default(),
+            state,
+        }
     }
 
     /// Whether a tool call has been parsed.

@@ -52,10 +52,18 @@ enum Reader {
 
 impl ToolCallParser {
     pub(super) fn new(format: ToolCallFormat, tools: &Arc<[Tool]>, parallel: bool) -> Self {
-        let (space, held) = Default::default();
         let tools = tools.clone();
         let state = State::Text(true);
-        Self { format, tools, parallel, call_count: 0, space, held, is_in_code: false, state }
+        Self {
+            format,
+            tools,
+            parallel,
+            call_count: 0,
+            space: Default::default(),
+            held: Default::default(),
+            is_in_code: false,
+            state,
+        }
     }
 
     pub(super) fn has_calls(&self) -> bool {

@@ -61,8 +61,13 @@ struct Reader<'a> {
 
 impl<'a> GrammarOutline<'a> {
     pub fn read(grammar: &'a str) -> Result<Self, Bound> {
-        let (outline, regexes, schemas) = Default::default();
-        let mut reader = Reader { rest: grammar, outline, regexes, schemas, scopes: 0 };
+        let mut reader = Reader {
+            rest: grammar,
+            outline: Default::default(),
+            regexes: Default::default(),
+            schemas: Default::default(),
+            scopes: 0,
+        };
         reader.grammar(0)?;
         let depth = reader.outline.depth + reader.schemas.depth;
         if depth > MAX_DEPTH { Err(Bound::Depth) } else { Ok(Self { depth, ..reader.outline }) }

@@ -79,8 +79,14 @@ const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)
 
 impl Report {
     pub fn new(title: impl Into<String>) -> Self {
-        let (latencies, figures, notes, points, rows) = Default::default();
-        Self { title: title.into(), latencies, figures, notes, points, rows }
+        Self {
+            title: title.into(),
+            latencies: Default::default(),
+            figures: Default::default(),
+            notes: Default::default(),
+            points: Default::default(),
+            rows: Default::default(),
+        }
     }
 
     /// Adds a distribution of durations in ns.

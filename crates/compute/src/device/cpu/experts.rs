@@ -55,9 +55,19 @@ pub(super) struct Mixture {
 impl Mixture {
     pub fn new() -> Result<Self> {
         let none = || Buffer::new(0, 0);
-        let (picks, slots, sources, counts, runs) = Default::default();
         let [scores, x, gate_up, activated, out] = [none()?, none()?, none()?, none()?, none()?];
-        Ok(Self { picks, slots, sources, counts, runs, scores, x, gate_up, activated, out })
+        Ok(Self {
+            picks: Default::default(),
+            slots: Default::default(),
+            sources: Default::default(),
+            counts: Default::default(),
+            runs: Default::default(),
+            scores,
+            x,
+            gate_up,
+            activated,
+            out,
+        })
     }
 
     /// Preallocates scratch for `rows` rows through `layer`, so that steps do not allocate.

@@ -107,7 +107,6 @@ impl Debtor {
         });
         let start = Instant::now();
         let launch = None;
-        let (leased, closed, events) = Default::default();
         Ok(Self {
             config,
             pool,
@@ -116,11 +115,11 @@ impl Debtor {
             start,
             writes,
             launch,
-            leased,
-            closed,
+            leased: Default::default(),
+            closed: Default::default(),
             no_gpudirect,
             stats,
-            events,
+            events: Default::default(),
             deferred: Vec::new(),
             watched_ns: 0,
             sparse: Default::default(),

@@ -34,8 +34,14 @@ pub(super) struct Writes {
 
 impl Writes {
     pub fn new(source: WriteSource) -> Self {
-        let (regions, streaming, streamed, marked, copies) = Default::default();
-        Self { source, regions, streaming, streamed, marked, copies }
+        Self {
+            source,
+            regions: Default::default(),
+            streaming: Default::default(),
+            streamed: Default::default(),
+            marked: Default::default(),
+            copies: Default::default(),
+        }
     }
 
     pub fn begin_step(&mut self, streaming: &[BlockMove]) {

@@ -36,8 +36,15 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn new(shared: Arc<Shared>) -> Self {
-        let (files, by_use) = Default::default();
-        Self { shared, files, by_use, bytes: 0, scanned_version: None, next_scan: Instant::now(), writes_since_scan: 0 }
+        Self {
+            shared,
+            files: Default::default(),
+            by_use: Default::default(),
+            bytes: 0,
+            scanned_version: None,
+            next_scan: Instant::now(),
+            writes_since_scan: 0,
+        }
     }
 
     /// Publishes recent uses and picks up other processes' changes, unless that was done recently.

@@ -74,8 +74,17 @@ pub struct Writer {
 impl Writer {
     pub fn new(shared: Arc<Shared>, pools: Pools, catalog: Catalog, staging: Staging) -> Self {
         let cleared_at = shared.cleared_at.load(Relaxed);
-        let (tracked, pending, flushes) = Default::default();
-        Self { shared, pools, catalog, staging, tracked, pending, batch: None, cleared_at, flushes }
+        Self {
+            shared,
+            pools,
+            catalog,
+            staging,
+            tracked: Default::default(),
+            pending: Default::default(),
+            batch: None,
+            cleared_at,
+            flushes: Default::default(),
+        }
     }
 
     pub fn run(mut self, commands: &Receiver<Command>) {

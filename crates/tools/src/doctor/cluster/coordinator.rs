@@ -77,8 +77,15 @@ impl Coordinator {
     pub fn new(transport: Box<dyn Transport>, size: u32, timeout: Duration) -> Self {
         let messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
         let results = Results { size, ..Results::default() };
-        let (peers, waiting, running) = Default::default();
-        Self { messenger, peers, results, waiting, running, timeout, is_admitting: true }
+        Self {
+            messenger,
+            peers: Default::default(),
+            results,
+            waiting: Default::default(),
+            running: Default::default(),
+            timeout,
+            is_admitting: true,
+        }
     }
 
     /// Admits the ranks that have connected. Returns true once all have.
