@@ -392,7 +392,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
         }
         worst = worst.max(error);
         worst_lse = worst_lse.max(lse_error);
-        count = count + 1;
+        count += 1;
     }
     Ok(format!("{count} random layers, o within {worst:.1e} of the separate kernels, lse within {worst_lse:.1e}"))
 }

@@ -298,7 +298,7 @@ pub fn smollm2(settings: &Settings) -> Result<String, String> {
                 break;
             }
             positions = positions + same + 1;
-            near_ties = near_ties + 1;
+            near_ties += 1;
             let Greedy { ids, float32, float32_margins, .. } = &mut rest;
             ids.extend(float32.drain(..=same));
             float32_margins.drain(..=same);

@@ -97,8 +97,8 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
                 let transfer = transfer.ok_or("the host tier has lost blocks")?;
                 let pairs = pairs(&transfer.to, &transfer.from);
                 copy(&mut *copier, Direction::IntoPool, &HostBlocks::of_pool(&host), &pairs).map_err(text)?;
-                loaded = loaded + blocks;
-                time = time + started.elapsed();
+                loaded += blocks;
+                time += started.elapsed();
                 service.finish_copy(&transfer);
                 scheduler.handle(Event::Loaded(Duration::ZERO, Loaded { ticket, found: vec![true; blocks] }));
             }

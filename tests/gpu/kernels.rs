@@ -265,7 +265,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
             }
             worst = worst.max(error);
             worst_lse = worst_lse.max(lse_error);
-            count = count + 1;
+            count += 1;
         }
     }
     Ok(format!("{count} random cases, o within {worst:.1e}, lse within {worst_lse:.1e}"))
@@ -500,8 +500,8 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
         if sampled != rows - usize::from(broken.is_some()) {
             return Err(format!("{sampled} of {rows} rows gave a token; the row with NaN is {broken:?}"));
         }
-        all = all + sampled;
-        same = same + matching;
+        all += sampled;
+        same += matching;
     }
     // A random draw right at the boundary between two tokens may go either way.
     if same * 1000 < all * 995 {

@@ -298,7 +298,7 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
             }
             worst = worst.max(error);
             worst_lse = worst_lse.max(lse_error);
-            count = count + 1;
+            count += 1;
         }
     }
     Ok(format!("{count} random cases, o within {worst:.1e} of the CPU, lse within {worst_lse:.1e}"))

@@ -71,7 +71,6 @@ fn excess_requests_are_forwarded_instead_of_rejected() {
     let few = ["--max-sequences", "1", "--max-waiting", "1"];
     let codes = |node: &Node| {
         let ask = |i| {
-            let node = node;
             let body = json!({"prompt": prompt(i, 40), "max_tokens": 300, "ignore_eos": true});
             move || node.post(&body).0
         };

@@ -313,8 +313,8 @@ impl Submitter {
                 for piece in registered::pieces(&job.host.memory, in_host..in_host + len) {
                     self.add(&job, job.pool.device_address() + (in_pool + piece.start - in_host) as u64, piece)?;
                 }
-                bytes = bytes + len;
-                parts = parts + 1;
+                bytes += len;
+                parts += 1;
                 if bytes >= BATCH_BYTES || parts >= BATCH_PARTS {
                     let layers = layer + usize::from(index + 1 == job.runs.len());
                     self.submit(job.clone(), Position { copy: job.copy, layers })?;

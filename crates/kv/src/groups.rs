@@ -353,7 +353,7 @@ impl LayerGroups {
         for (layer, (attention, kv)) in self.layers.iter_mut().enumerate() {
             let Some(attention) = attention else { continue };
             if ratio(layer) != last_ratio || next_member == last_ratio {
-                self.pool_layers = self.pool_layers + 1;
+                self.pool_layers += 1;
                 last_ratio = ratio(layer);
                 next_member = 0;
             }

@@ -114,8 +114,8 @@ impl SharedPrefixes {
         self.shared.push(AttnSeq { row: row as u32, rows: rows as u32, position, run, runs: count });
         for &seq in members {
             let own = &mut self.own[seq];
-            own.run = own.run + count;
-            own.runs = own.runs - count;
+            own.run += count;
+            own.runs -= count;
             self.rows.extend(own.row..own.row + own.rows);
         }
         self.saved_tokens += tokens * (members.len() - 1);

@@ -68,7 +68,8 @@ impl Slabs {
         let page = shape.layer_bytes();
         // The starts of layers, bands and slabs are each rounded up to a whole block.
         let layer_roundings = usize::from(shape.layers as usize > columns) + usize::from(bands > 1);
-        let roundings = usize::from(stride % page != 0) * layer_roundings + usize::from(slab_bytes % page != 0);
+        let roundings =
+            usize::from(!stride.is_multiple_of(page)) * layer_roundings + usize::from(!slab_bytes.is_multiple_of(page));
         let width = (slab_bytes / page).checked_sub(roundings)? / columns;
         let entries = (stride * owner.shape().layers as usize / BYTES_PER_ENTRY).clamp(MIN_ENTRIES, 1 << 30);
         let indexed = entries.checked_sub(((bands - 1) * stride).div_ceil(page))? / slab_bytes.div_ceil(page).max(1);

@@ -20,8 +20,8 @@ pub struct StepWork {
 impl StepWork {
     pub fn of(share: &Share, weights: &dyn WeightSource) -> Self {
         let model = share.model();
-        let mut work = Self::default();
-        work.selected_share = model.mixture.as_ref().map_or(0.0, |it| it.routing.chosen as f64 / it.experts as f64);
+        let selected_share = model.mixture.as_ref().map_or(0.0, |it| it.routing.chosen as f64 / it.experts as f64);
+        let mut work = Self { selected_share, ..Self::default() };
         for param in possible_params(model).filter(|param| !param.is_in_host_memory()) {
             let Some((part, tensor)) = share.part_of(weights, param).zip(model.tensor(param)) else { continue };
             let is_matrix = matches!(tensor.kind, TensorKind::Linear | TensorKind::Matrix);

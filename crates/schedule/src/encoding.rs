@@ -135,7 +135,7 @@ impl EncoderQueue {
         let newcomer = || Tenant { rows: fewest.unwrap_or(0), ..Tenant::default() };
         let tenant = self.tenants.entry(flow.tenant).or_insert_with(newcomer);
         let (count, finish) = tenant.requests.entry(flow.request).or_default();
-        *count = *count + 1;
+        *count += 1;
         *finish = tenant.clock.max(*finish) + rows;
         let rank = Rank { priority: flow.priority, finish: *finish, arrived_us: flow.arrived_us, job };
         tenant.jobs.insert(rank);
@@ -175,13 +175,13 @@ impl EncoderQueue {
             if inputs == self.limits.inputs || inputs > 0 && step.rows + rows as usize > max_rows {
                 break;
             }
-            inputs = inputs + 1;
-            step.rows = step.rows + rows as usize;
-            step.pairs = step.pairs + pairs;
+            inputs += 1;
+            step.rows += rows as usize;
+            step.pairs += pairs;
             self.backlog = (self.backlog.0 - rows, self.backlog.1 - pairs);
             tenant.rows += rows;
             tenant.clock += rows.div_ceil(tenant.requests.len() as u64);
-            job.next = job.next + 1;
+            job.next += 1;
             job.since = now;
             let end = job.next;
             let is_last = job.next == job.lengths.len();

@@ -196,8 +196,8 @@ impl Loads {
         let found = loaded.found.iter().filter(|found| **found).count();
         let time = now.saturating_sub(started);
         let total = of_source(stats, load.source);
-        total.operations = total.operations + 1;
-        total.nanoseconds = total.nanoseconds + time.as_nanos() as u64;
+        total.operations += 1;
+        total.nanoseconds += time.as_nanos() as u64;
         // An overlapped load is reported as soon as it starts, which says nothing about its speed.
         if found > 0 && load.source != Source::Host {
             locator.observe(load.source, (found * memory.pool.shape().block_bytes()) as u64, time);

@@ -86,8 +86,8 @@ impl Lookup {
         let mut left = tokens as u64;
         for tier in [&mut hits.pinned, &mut hits.local, &mut hits.peer, &mut hits.disk, &mut hits.host] {
             let lost = tier.tokens.min(left);
-            tier.tokens = tier.tokens - lost;
-            left = left - lost;
+            tier.tokens -= lost;
+            left -= lost;
         }
     }
 
@@ -122,8 +122,8 @@ impl Lookup {
         self.cached_tokens = prompt_len.min(all.iter().map(|tier| tier.tokens as usize).sum());
         for (tier, loaded) in [&mut hits.host, &mut hits.disk, &mut hits.peer].into_iter().zip(self.loaded) {
             let tokens = loaded.min(hits.local.tokens);
-            tier.tokens = tier.tokens + tokens;
-            hits.local.tokens = hits.local.tokens - tokens;
+            tier.tokens += tokens;
+            hits.local.tokens -= tokens;
         }
         Some(hits)
     }

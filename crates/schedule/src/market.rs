@@ -122,7 +122,7 @@ impl Market {
             let most = self.top_k.map_or(f64::INFINITY, |keys| keys as f64 * share.rows);
             let ns = offer.reply_ns(share.rows, share.keys.min(most)) + offer.rates.pair_ns * share.pairs.min(most);
             slowest_ns = ns.max(slowest_ns);
-            local_keys = local_keys - share.keys;
+            local_keys -= share.keys;
         }
         match self.top_k {
             None => (slowest_ns.max(self.own.key_ns * local_keys) - all_local_ns).max(0.0),
@@ -399,9 +399,9 @@ impl<'a> Forecast<'a> {
             let rows = share.rows.min(batch);
             let ns = caution * parts * offer.reply_ns(rows / parts, selected * share.keys / parts);
             slowest_ns = ns.max(slowest_ns);
-            total_ns = total_ns + ns;
-            local_keys = local_keys - share.keys;
-            rent = rent + offer.rent * selected * share.keys;
+            total_ns += ns;
+            local_keys -= share.keys;
+            rent += offer.rent * selected * share.keys;
         }
         let attention_ns = match top_k {
             // The device and the creditors attend in parallel.
@@ -434,8 +434,8 @@ impl Placement {
             placement.room -= growth;
             for (creditor, blocks) in held.remote.iter().filter(|(_, blocks)| **blocks > 0) {
                 let share = placement.shares.entry(*creditor).or_default();
-                share.rows = share.rows + 1.0;
-                share.keys = share.keys + f64::from(*blocks) * block_tokens;
+                share.rows += 1.0;
+                share.keys += f64::from(*blocks) * block_tokens;
             }
         }
         placement

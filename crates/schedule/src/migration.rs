@@ -338,8 +338,8 @@ impl Migrations {
         }
         self.sent += moved as u64;
         for entry in self.plan.iter_mut().filter(|it| it.migration.request == seq && it.creditors() == Some(pair)) {
-            entry.arrived = entry.arrived + moved;
-            entry.sent = entry.sent + moved;
+            entry.arrived += moved;
+            entry.sent += moved;
             entry.requested = entry.arrived;
         }
     }

@@ -174,10 +174,10 @@ fn random_losses(windows: fn(u64) -> Windows) {
     for seed in first.map_or(0..seeds, |seed: u64| seed..seed + 1) {
         let outcome = std::panic::catch_unwind(|| one_seed(seed, windows(seed)));
         let (a, b, (c, d)) = outcome.unwrap_or_else(|_| panic!("seed {seed} failed"));
-        recoveries = recoveries + a;
-        recomputed = recomputed + b;
-        sent = sent + c;
-        home = home + d;
+        recoveries += a;
+        recomputed += b;
+        sent += c;
+        home += d;
     }
     println!("{seeds} seeds: {recoveries} recoveries, {recomputed} tokens computed again");
     println!("planned moves: {sent} rBlocks to creditors, {home} home");

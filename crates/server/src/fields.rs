@@ -81,7 +81,7 @@ impl Fields {
     /// Counts `bytes` and JSON `values` that the request refers to as part of its body.
     pub(super) async fn include(&mut self, bytes: usize, values: usize) -> Result<(), ApiError> {
         self.values = self.check_values(values)?;
-        self.bytes = self.bytes + bytes;
+        self.bytes += bytes;
         Ok(self.reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES) + VALUE_BYTES * self.values).await?)
     }
 

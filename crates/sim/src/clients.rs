@@ -157,8 +157,8 @@ impl Clients {
             if request.awaited == usize::MAX || self.window.as_ref().is_some_and(|(window, _)| arrival >= window.end) {
                 // It is never sent, nor are those that follow it.
                 request.state = State::Done;
-                self.open = self.open - 1;
-                self.upcoming = self.upcoming - 1;
+                self.open -= 1;
+                self.upcoming -= 1;
                 for later in std::mem::take(&mut request.followers) {
                     self.requests[later].awaited = usize::MAX;
                     followers.push(later);

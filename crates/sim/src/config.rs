@@ -391,8 +391,8 @@ impl Config {
         setup.schedule.replicas = rng.random_range(1..=2);
         setup.host_blocks *= u32::from(rng.random_bool(0.4));
         let slowness = [0.005, 0.05, 0.5][rng.random_range(0..3)];
-        setup.cost.fixed_ns = setup.cost.fixed_ns * slowness;
-        setup.cost.row_ns = setup.cost.row_ns * slowness;
+        setup.cost.fixed_ns *= slowness;
+        setup.cost.row_ns *= slowness;
         let pool = setup.capacity(0).tokens() as u32;
         let cluster = self.capacity(0).tokens() as u32;
         self.jobs = workload::bursts(rng, SMALL_REQUESTS, pool, cluster);

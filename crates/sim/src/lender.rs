@@ -212,9 +212,9 @@ impl Lender {
                     let tokens = cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
                     attention_ns += cost.attention_ns(rows as usize, tokens);
                     split_ns = split_ns.max(cost.split_ns(rows as usize, tokens));
-                    keys = keys + tokens;
-                    pairs = pairs + tokens * u64::from(rows);
-                    blocks = blocks + runs.len();
+                    keys += tokens;
+                    pairs += tokens * u64::from(rows);
+                    blocks += runs.len();
                 }
                 attention_ns += split_ns;
                 let same_host = self.cost.host(self.slot) == self.cost.host(query.link.debtor);

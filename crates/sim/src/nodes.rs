@@ -77,7 +77,7 @@ impl Config {
         let load = models.last().map_or(Duration::ZERO, |model| model.load);
         let groups = Some(Groups { room, models, first_listed: self.instances.min(1) });
         self.paths = Paths { ingress: Ingress::Any, names, swapping: nodes, load, groups, ..Paths::default() };
-        self.instances = self.instances + nodes;
+        self.instances += nodes;
         self.setup.cost = on_one_host(self.setup.cost.clone());
     }
 

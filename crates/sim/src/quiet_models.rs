@@ -133,7 +133,7 @@ impl Host {
                 let lenders = (lenders + index) / layout.len();
                 let to_beat = if index == 0 { best.requests_s - outcome.requests_s } else { 0.0 };
                 let (requests_s, report) = self.search(Part { instances, tensor, lenders, resident: None }, to_beat)?;
-                outcome.requests_s = outcome.requests_s + requests_s;
+                outcome.requests_s += requests_s;
                 outcome.report = report;
             }
             if outcome.requests_s > best.requests_s {
@@ -150,7 +150,7 @@ impl Host {
             let part = Part { instances, tensor, ..Part::default() };
             let part = if index == 0 { self.with_resident(part, quiet) } else { part };
             let (requests_s, report) = self.search(part, 0.0)?;
-            outcome.requests_s = outcome.requests_s + requests_s;
+            outcome.requests_s += requests_s;
             outcome.report = report;
         }
         Ok(outcome)

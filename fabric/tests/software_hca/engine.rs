@@ -65,10 +65,10 @@ unsafe fn copy(from: &Segments, into: &Segments) {
             // SAFETY: the caller guarantees that both ranges are mapped. Like DMA by a real device, the copy is not
             // synchronized with concurrent readers and writers.
             unsafe { ptr::copy::<u8>(source, target, len) };
-            at = at + len;
-            left = left - len;
-            to = to + len;
-            capacity = capacity - len;
+            at += len;
+            left -= len;
+            to += len;
+            capacity -= len;
         }
     }
 }

@@ -205,8 +205,8 @@ impl Derivation<'_> {
         }
         let (latency_ns, row_ns) = cost.all_reduces_ns(ranks, (2 * config.hidden * config.layers) as u64);
         // Ranks that divide tokens also gather and scatter once in each layer.
-        cost.fixed_ns = cost.fixed_ns + latency_ns * token_ranks.min(2) as f64;
-        cost.row_ns = cost.row_ns + row_ns;
+        cost.fixed_ns += latency_ns * token_ranks.min(2) as f64;
+        cost.row_ns += row_ns;
         let cost = CostModel { bus_bytes_s: f64::from(ranks) * cost.bus_bytes_s, ..cost }.with_links_of(ranks);
         cost.check().with_context(|| format!("cannot simulate {}", cost.name))?;
         Ok(cost)

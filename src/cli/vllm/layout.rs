@@ -100,8 +100,8 @@ pub(super) fn place(roles: &[Role], rank: Option<&Rank>, path: &str) -> Result<(
         if number < role.instances {
             return Ok((index, LayoutPlace { instance: earlier + number, instances, number, alike: role.instances }));
         }
-        offset = offset - role.instances * role.ranks;
-        earlier = earlier + role.instances;
+        offset -= role.instances * role.ranks;
+        earlier += role.instances;
     }
     unreachable!("a rank is below the size of its job")
 }

@@ -398,8 +398,8 @@ pub fn select_creditors(wanted: u32, lendable: &Lenders) -> Result<Vec<(Instance
             // The share never exceeds this creditor's blocks, because `shared <= free`.
             Some(available) => {
                 let share = (shared * available).div_ceil(free);
-                shared = shared - share;
-                free = free - available;
+                shared -= share;
+                free -= available;
                 share as u32
             }
             None => of.blocks.min(left),

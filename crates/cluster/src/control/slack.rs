@@ -107,7 +107,7 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
         contention.lent += lent as usize;
         if row.profile.role == Role::Engine {
             requests = requests.saturating_add(own_requests);
-            engines = engines + 1;
+            engines += 1;
             let is_alike = row.tier() == view.peers.config.tier;
             contention.neighbors += usize::from(is_alike && row.profile.host == view.peers.config.profile.host);
             slack.idle_engines += usize::from(is_alike && own_requests == 0 && free > 0);

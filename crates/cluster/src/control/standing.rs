@@ -91,7 +91,7 @@ impl Standings {
             return None;
         }
         standing.last_failure = Some((now, reason));
-        standing.failures = standing.failures + 1.0;
+        standing.failures += 1.0;
         standing.failures_fade_at = now + HALF_LIFE;
         standing.strikes = standing.strikes.saturating_add(1).max(if is_final { MAX_STRIKES } else { 0 });
         let doublings = standing.strikes.checked_sub(MAX_STRIKES)?;
@@ -106,7 +106,7 @@ impl Standings {
         self.creditors.retain(|_, standing| {
             standing.avoided_until.take_if(|until| *until <= now);
             if standing.failures > 0.0 && standing.failures_fade_at <= now {
-                standing.failures = standing.failures / 2.0;
+                standing.failures /= 2.0;
                 standing.failures_fade_at = now + HALF_LIFE;
                 has_faded = true;
             }

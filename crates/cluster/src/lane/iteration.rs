@@ -284,10 +284,10 @@ impl Iteration {
         let block_tokens = u64::from(debtor.config.shape.block_tokens);
         for (creditor, (rows, blocks, ns)) in debtor.lanes().filter_map(|(at, lane)| Some((at, lane.timed_step()?))) {
             let sum = self.exchanges.entry(creditor).or_default();
-            sum.steps = sum.steps + 1;
-            sum.rows = sum.rows + rows;
-            sum.keys = sum.keys + blocks * block_tokens;
-            sum.reply_ns = sum.reply_ns + ns;
+            sum.steps += 1;
+            sum.rows += rows;
+            sum.keys += blocks * block_tokens;
+            sum.reply_ns += ns;
         }
         let new = self.batch.items.iter().filter(|item| !item.fills_gap).filter_map(|it| self.scheduler.get(it.seq));
         let loans = new.filter(|s| s.progress.is_past_its_losses()).flat_map(|s| s.blocks.full.loans());

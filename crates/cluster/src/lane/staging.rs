@@ -33,7 +33,7 @@ impl StagingRing {
         assert!(!self.is_full(), "the staging ring has no free slot");
         let slot = self.next;
         self.next = (slot + 1) % self.slots;
-        self.free = self.free - 1;
+        self.free -= 1;
         let continues =
             |store: &&mut Store| store.layer == layer && store.first_slot + store.blocks.len() as u32 == slot;
         match self.unannounced.last_mut().filter(continues) {

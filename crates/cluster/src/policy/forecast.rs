@@ -222,7 +222,7 @@ impl<'a> Forecast<'a> {
         if load.waiting > 0 {
             load.waiting -= 1;
         } else if load.running > 0 {
-            load.running = load.running - 1;
+            load.running -= 1;
             load.free = load.total.min(load.free.saturating_add(blocks as u32));
         }
         load.backlog.prefill_rows = load.backlog.prefill_rows.saturating_sub(work.rows as u64);

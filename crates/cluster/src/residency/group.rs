@@ -72,8 +72,8 @@ impl Group {
                 && seats < MAX_SEATS
                 && bytes.checked_add(largest().unwrap_or(0)).is_some_and(|both| both <= room.bytes - reserved);
             if is_standing {
-                reserved = reserved + bytes;
-                seats = seats + 1;
+                reserved += bytes;
+                seats += 1;
             }
             needs.resize(needs.len().max(model + 1), Need::default());
             needs[model] = Need { bytes, is_elastic: kind == Kind::Elastic, is_standing };

@@ -429,7 +429,7 @@ impl Residency {
                     // The earlier files may never respond.
                     if matches!(model.files, Files::Opening { .. }) {
                         model.files = Files::Closed;
-                        model.abandoned = model.abandoned + 1;
+                        model.abandoned += 1;
                     }
                 }
                 Some(model) => model.listed.is_always_resident = listed.is_always_resident,

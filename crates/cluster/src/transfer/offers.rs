@@ -178,7 +178,7 @@ impl<T> Offers<T> {
         }
         let job = policy.next(now, &locations.config.directory)?;
         self.is_due = true;
-        self.jobs = self.jobs + 1;
+        self.jobs += 1;
         Some((job, pools))
     }
 
@@ -186,7 +186,7 @@ impl<T> Offers<T> {
         let (policy, _) = self.write_back.as_mut().expect("a policy outlives its jobs");
         policy.finished(now, job, outcome);
         self.is_due = true;
-        self.jobs = self.jobs - 1;
+        self.jobs -= 1;
     }
 
     // ---- this node's offers -----------------------------------------------------------

@@ -240,7 +240,7 @@ impl Replica {
         if changed.is_empty() {
             return;
         }
-        self.serial = self.serial + 1;
+        self.serial += 1;
         self.digest = self.state.digest();
         for (key, is_confirmed) in changed {
             match self.state.get(&key).trial() {

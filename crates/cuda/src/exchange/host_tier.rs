@@ -109,8 +109,8 @@ impl TierHolder {
         let mut all = 0;
         for seq in step.seqs {
             let keys = keys(seq);
-            pairs = pairs + keys * u64::from(seq.rows);
-            all = all + keys;
+            pairs += keys * u64::from(seq.rows);
+            all += keys;
         }
         body.dtype == self.attention.element.query_dtype() && all > 0 && pairs >= MANY_QUERIES * all
     }

@@ -43,7 +43,7 @@ impl FastestExchange {
         if rows > MAX_ROWS {
             return None;
         }
-        self.count = self.count + 1;
+        self.count += 1;
         self.shortest = Some(self.shortest.map_or(time, |shortest| shortest.min(time)));
         (self.count == WINDOW).then(|| std::mem::take(self).shortest).flatten()
     }

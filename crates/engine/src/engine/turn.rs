@@ -82,7 +82,7 @@ impl<'a> TurnHook<'a> {
             let started = Instant::now();
             let received = self.transfers.await_slices(point, self.is_cancelled);
             self.received = needed;
-            self.waited = self.waited + started.elapsed();
+            self.waited += started.elapsed();
             self.check(received.map_err(TurnError::from));
         }
     }

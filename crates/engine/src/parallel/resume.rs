@@ -95,8 +95,8 @@ impl Stream {
         self.posted = Some(self.posted.map_or(0, |posted| posted - new));
         Ok(match tag {
             MESSAGE => {
-                self.received = self.received + 1;
-                self.unreported = self.unreported + frame.len();
+                self.received += 1;
+                self.unreported += frame.len();
                 frame.truncate(frame.len() - TRAILER);
                 Arrival::Message(frame)
             }

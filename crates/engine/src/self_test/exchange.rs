@@ -130,7 +130,7 @@ impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
             };
             let pool = Arc::new(self.pool.by_token().expect("the pool is small"));
             self.selected = Some((self.creditors.iter().map(held).collect(), pool));
-            self.plan_id = self.plan_id + 1;
+            self.plan_id += 1;
             Ok(())
         });
     }

@@ -64,8 +64,8 @@ impl Case {
             match (Sampler::new(params, &self.prompt, 0).sample_allowed(logits, mask), samplers[row].accept(result)) {
                 (Err(want), Err(got)) if want == got => {}
                 (Ok((want, want_logprobs)), Ok((got, got_logprobs))) => {
-                    sampled = sampled + 1;
-                    same = same + usize::from(want == got);
+                    sampled += 1;
+                    same += usize::from(want == got);
                     let Some((want_logprobs, got_logprobs)) = want_logprobs.zip(got_logprobs) else { continue };
                     let has_weights = params.processed_logprobs && params.temperature > 0.0;
                     compare_logprobs(&want_logprobs, &got_logprobs, want == got, has_weights)?;

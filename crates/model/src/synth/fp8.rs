@@ -94,7 +94,7 @@ impl Codes {
                 *code = e4m3::from_f32(self.generator.at(i) / scale);
             }
             left = rest;
-            index = index + run as u64;
+            index += run as u64;
         }
     }
 }

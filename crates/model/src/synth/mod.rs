@@ -226,8 +226,8 @@ fn write_model(
             Some(Quantization::Fp8(scaling)) => fp8::tensors(&name, generator, scaling, shape[0], cols),
         };
         if !matches!(param, Param::Layer(layer, _) if layer == layers) {
-            written.parameters = written.parameters + parameters;
-            written.bytes = written.bytes + tensors[0].bytes();
+            written.parameters += parameters;
+            written.bytes += tensors[0].bytes();
         }
         planned.extend(tensors);
     }
@@ -240,8 +240,8 @@ fn write_model(
             tensor.name = tensor.name.replacen("model.", "model.language_model.", 1);
         }
         for tensor in tower.into_iter().map(|(name, shape)| tower::tensor(&name, shape, seed, dtype)) {
-            written.parameters = written.parameters + tensor.elements();
-            written.bytes = written.bytes + tensor.bytes();
+            written.parameters += tensor.elements();
+            written.bytes += tensor.bytes();
             planned.push(tensor);
         }
     }

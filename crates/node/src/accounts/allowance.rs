@@ -77,8 +77,8 @@ impl KeyAllowance {
         let of_running = |limit| Exceeded { limit, unit: "concurrent requests", wait: Duration::ZERO };
         let exceeded = [of_requests, self.lack_of_tokens(), self.limits.concurrent.filter(is_full).map(of_running)];
         exceeded.into_iter().flatten().max_by_key(|it| it.wait).map_or(Ok(()), Err)?;
-        self.running = self.running + 1;
-        self.requests = self.requests + 1.0;
+        self.running += 1;
+        self.requests += 1.0;
         Ok(())
     }
 
@@ -106,7 +106,7 @@ impl KeyAllowance {
 
     /// A request that has been `charged` for some tokens has `used` these.
     pub fn end(&mut self, charged: u64, used: u64) {
-        self.running = self.running - 1;
+        self.running -= 1;
         self.tokens = (self.tokens + used as f64 - charged as f64).max(0.0);
     }
 

@@ -202,8 +202,8 @@ impl Attachments {
             });
             match checked {
                 Ok((own_tokens, file)) => {
-                    bytes = bytes + file.bytes().len();
-                    tokens = tokens + own_tokens;
+                    bytes += file.bytes().len();
+                    tokens += own_tokens;
                     unverified.extend((media == Media::Replace).then(|| (files.len(), own_tokens, file.clone())));
                     files.push(Some(file));
                 }
@@ -220,8 +220,8 @@ impl Attachments {
                 while let Some((index, own_tokens, own_bytes, result)) = results.next().await {
                     if let Err(error) = result? {
                         files[index] = leave_out(&error);
-                        bytes = bytes - own_bytes;
-                        tokens = tokens - own_tokens;
+                        bytes -= own_bytes;
+                        tokens -= own_tokens;
                     }
                 }
                 deadline += started.elapsed();

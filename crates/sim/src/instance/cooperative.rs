@@ -66,7 +66,7 @@ impl Worker {
                 return self.turn = None;
             }
         }
-        progress.started_layers = progress.started_layers + 1;
+        progress.started_layers += 1;
         progress.busy_until = now + progress.layer_time;
         let layers = progress.started_layers;
         let end = progress.busy_until;

@@ -76,7 +76,7 @@ impl Encoder {
         let end = now.max(worker.device.free_at.get()) + time;
         worker.device.begin_step(end, None);
         worker.actions.push(SimAction::Wake { at: end, what: Wake::Encoded });
-        worker.steps = worker.steps + 1;
+        worker.steps += 1;
         self.step = Some((step, now, end));
     }
 }

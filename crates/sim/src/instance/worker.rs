@@ -179,8 +179,8 @@ impl Executor for Worker {
         let logits = ns(cost.logits_ns(batch.logit_rows.len()));
         let local = start + launches.duration(cost) + logits + overhead + std::mem::take(&mut self.lent_time);
         self.device_steps = self.device.begin_step(local, Some(launches));
-        self.steps = self.steps + 1;
-        self.busy = self.busy + (local - start);
+        self.steps += 1;
+        self.busy += (local - start);
         self.rows += batch.tokens.len() as u64;
         let number = self.steps;
         if self.debtor.awaits() {

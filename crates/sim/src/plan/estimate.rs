@@ -138,8 +138,8 @@ impl Queue<'_> {
             self.held += if self.computed.is_none() { next.bytes(self.cost) } else { 0 };
             let from = self.computed.unwrap_or(next.cached);
             let count = (next.prompt - from).min((SchedulerConfig::GPU.chunk_rows - rows) as u32);
-            rows = rows + count as usize;
-            attention_ns = attention_ns + self.attention_ns(count as usize, from + count / 2);
+            rows += count as usize;
+            attention_ns += self.attention_ns(count as usize, from + count / 2);
             self.computed = Some(from + count).filter(|end| *end < next.prompt);
             if self.computed.is_none() {
                 self.started.extend(self.waiting.pop_front().map(|request| (request, now)));
@@ -158,8 +158,8 @@ impl Queue<'_> {
 
     /// Counts `steps` that end at `now`.
     fn advance(&mut self, steps: u64, now: f64) {
-        self.steps = self.steps + steps;
-        self.keys = self.keys + steps * self.decoding.len() as u64;
+        self.steps += steps;
+        self.keys += steps * self.decoding.len() as u64;
         while let Some(&Reverse((_, index))) = self.decoding.peek().filter(|first| first.0.0 <= self.steps) {
             let (request, first_token) = self.started[index];
             self.decoding.pop();

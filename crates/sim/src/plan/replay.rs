@@ -91,7 +91,7 @@ impl<'a> Replay<'a> {
             weakest = if bracket.failed.is_some() { cell } else { weakest };
             guess = bracket.passed;
             capacity = bracket.passed;
-            refused = refused + of_cell;
+            refused += of_cell;
         }
         Ok(Replayed { capacity, refused, layout: layout.clone(), weakest: weakest.clone() })
     }

@@ -59,8 +59,8 @@ fn divide(total: u64, demands: &[f64], least: &[u64]) -> Vec<u64> {
     let mut wanted = demands.iter().sum::<f64>();
     for at in order {
         pools[at] = least[at].max((left * demands[at] / wanted) as u64);
-        left = left - pools[at] as f64;
-        wanted = wanted - demands[at];
+        left -= pools[at] as f64;
+        wanted -= demands[at];
     }
     pools
 }

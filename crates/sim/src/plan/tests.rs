@@ -133,7 +133,7 @@ fn only_loans_let_models_with_rare_long_contexts_share_a_gpu() {
         model("h100-8b", jobs)
     };
     let models = [1, 2, 3].map(load);
-    let layout = vec![Cell::Group(vec![0, 1, 2])];
+    let layout = [Cell::Group(vec![0, 1, 2])];
     let planner = Planner::new(&models, OBJECTIVES);
     let fits = |sharing| planner.restricted_to(sharing).sized(&layout[0]).is_some();
     assert_eq!([Sharing::WholeGpus, Sharing::FixedParts, Sharing::Pooled].map(fits), [false, false, true]);

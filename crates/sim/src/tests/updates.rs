@@ -12,9 +12,9 @@ fn updates_converge_under_faults() {
     for seed in seeds(40, 300) {
         let report = World::new(Config::training(seed)).run().report;
         assert_eq!(report.violation, None, "seed {seed}");
-        succeeded = succeeded + report.updates;
-        failed = failed + report.failed_updates;
-        swaps = swaps + report.swaps;
+        succeeded += report.updates;
+        failed += report.failed_updates;
+        swaps += report.swaps;
     }
     println!("{count} seeds: {succeeded} calls succeeded, {failed} failed, and there were {swaps} swaps");
     assert!(succeeded > 4 * count && failed > count / 4 && swaps > count / 2);

@@ -218,7 +218,7 @@ impl World {
         let disk = owner.disk.clone();
         let device = owner.device.clone();
         let node = &mut self.nodes[slot];
-        node.life = node.life + 1;
+        node.life += 1;
         node.rows = 0;
         if earlier.is_none() {
             node.tick = None;

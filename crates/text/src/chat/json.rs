@@ -41,7 +41,7 @@ struct Layout<'a> {
 
 impl Layout<'_> {
     fn open<W: Write + ?Sized>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
-        self.depth = self.depth + 1;
+        self.depth += 1;
         self.is_empty = true;
         out.write_all(&[bracket])
     }

@@ -112,8 +112,8 @@ impl ChannelParser {
         self.target = Some(match called {
             Some(_) if self.calls_left == 0 && self.call_count > 0 => Target::Discard,
             Some(name) if self.calls_left > 0 => {
-                self.calls_left = self.calls_left - 1;
-                self.call_count = self.call_count + 1;
+                self.calls_left -= 1;
+                self.call_count += 1;
                 parts.push(Part::ToolCall(name));
                 Target::Arguments
             }

@@ -106,8 +106,8 @@ fn apply(market: &mut Market, demand: &mut Demand, moves: &[Move]) {
     }
     while let Some(&blocks) = demand.queue.first().filter(|blocks| **blocks as usize <= demand.free) {
         demand.running.push(held(demand.running.len() as u64, blocks, &[]));
-        demand.free = demand.free - blocks as usize;
-        demand.waiting = demand.waiting - 1;
+        demand.free -= blocks as usize;
+        demand.waiting -= 1;
         demand.queue.remove(0);
     }
 }

@@ -227,7 +227,7 @@ impl Matmul {
         let quantized = SendPtr(self.quantized.bytes().as_ptr().cast::<Block>());
         let mut base = x.row(all.start).as_ptr();
         let mut stride = x.cols();
-        if weight.segments().iter().any(|s| cols % s.group_len() != 0) {
+        if weight.segments().iter().any(|s| !cols.is_multiple_of(s.group_len())) {
             // The packed weights are padded past the last column, so use a zero-padded copy of the input.
             stride = cols.next_multiple_of(DEPTH);
             let padded = &mut self.packed.f32s_mut()[..all.len() * stride];

@@ -144,8 +144,8 @@ impl EncoderEngine {
     }
 
     fn receive(&mut self, Submission { request, outputs, cancelled }: Submission) {
-        self.received = self.received + 1;
-        self.last_id = self.last_id + 1;
+        self.received += 1;
+        self.last_id += 1;
         match self.inputs(&request) {
             Ok(inputs) => {
                 let lengths = inputs.iter().map(|input| input.tokens.len() as u32).collect();
@@ -227,8 +227,8 @@ impl EncoderEngine {
         self.queue.observe(step, took);
         self.fit.step(step.rows as u32, step.pairs, ns);
         let mut stats = self.front.lock_stats();
-        stats.steps = stats.steps + 1;
-        stats.prompt_tokens = stats.prompt_tokens + step.rows as u64;
+        stats.steps += 1;
+        stats.prompt_tokens += step.rows as u64;
     }
 
     /// The step that is about to be computed has these `rows` and `pairs`.

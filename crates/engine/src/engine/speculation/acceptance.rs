@@ -73,8 +73,8 @@ impl Outlook {
             if !with.gains(chance, self.row_ns, 1.0) {
                 break;
             }
-            with.tokens = with.tokens + chance;
-            with.ns = with.ns + self.row_ns;
+            with.tokens += chance;
+            with.ns += self.row_ns;
             lowest = Some(chance);
         }
         lowest.filter(|_| self.gains(with.tokens - self.tokens, with.ns - self.ns, MIN_GAIN)).inspect(|_| *self = with)
