@@ -3,17 +3,14 @@
 use std::ops::Range;
 
 use super::sized::SizedCell;
-use super::{Cell, estimate, load};
+use super::{estimate, load};
 use crate::capacity::{self, Objectives};
 use crate::config::Config;
 use crate::report::{Report, Violation};
 
 /// The stretch lasts this long at the estimated capacity, unless it would then have more requests than this.
-const SECONDS: f64 = 120.0;
+pub(super) const SECONDS: f64 = 120.0;
 const REQUESTS: f64 = 3000.0;
-/// A group's stretch lasts up to this long, if the load does. Its quietest model has too few requests in a shorter one, so
-/// the burst that decides its percentiles may lie elsewhere.
-const GROUP_SECONDS: f64 = 600.0;
 /// The search ends with a passing and a failing speed within this ratio, and returns their middle.
 const PRECISION: f64 = 1.06;
 
@@ -49,11 +46,7 @@ impl Trial<'_> {
         let Self { ref sized, lends, estimated, objectives } = *self;
         let SizedCell { models, cell, .. } = sized;
         let loads = cell.models().iter().map(|model| &models[*model].load);
-        let wanted = match cell {
-            Cell::Replicas { .. } => SECONDS * estimated,
-            Cell::Group(group) => models[group[0]].load.span.clamp(SECONDS * estimated, GROUP_SECONDS * estimated),
-        };
-        let length = wanted.min(REQUESTS / loads.clone().map(load::Load::requests_s).sum::<f64>());
+        let length = (SECONDS * estimated).min(REQUESTS / loads.clone().map(load::Load::requests_s).sum::<f64>());
         // The stretch begins just before a request, so that it is not empty.
         let start = (load::peak(loads, length) - 1e-3).max(0.0);
         let window = start..start + length;

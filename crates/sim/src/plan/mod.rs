@@ -3,7 +3,7 @@
 //! A layout consists of [cells](Cell), each of which has its own GPUs and models. Loans between cells are left out.
 //! [`estimate`] gives a cell's capacity in milliseconds, and [`search`] finds the best layouts by it. The simulator then
 //! [corrects](calibrate) the estimates of the cells that limit the best layout, and the search is repeated.
-//! [`replay`] simulates whole layouts, to compare them.
+//! [`replay`] simulates the whole load, to confirm the groups of the best layout and to compare layouts.
 
 mod calibrate;
 mod estimate;
@@ -29,6 +29,8 @@ use super::report::Violation;
 const MAX_RESIDENT: usize = 12;
 /// The most times that the simulator corrects the best layout.
 pub const ROUNDS: usize = 3;
+/// The most layouts whose groups are then replayed with the whole load.
+const CONFIRMATIONS: usize = 6;
 /// A cell whose capacity exceeds its layout's by more than this is not simulated.
 const NEAR: f64 = 1.15;
 /// A layout may give up this much of the best capacity for headroom.
@@ -259,6 +261,13 @@ impl<'a> Planner<'a> {
         rated.into_iter().map(|(.., layout)| layout).collect()
     }
 
+    /// The best layout by what is known so far.
+    fn leader(&mut self, gpus: usize, earlier: &[Layout]) -> Option<Layout> {
+        let mut found = self.search(gpus);
+        found.extend(earlier.iter().map(|layout| self.rebalanced(layout)));
+        self.rank(found).into_iter().next()
+    }
+
     /// The best layouts of at most `gpus` GPUs, the best first; none if the models do not fit, or meet the objectives at no
     /// load. `run` is called in each of at most [`ROUNDS`], and returns the results of its trials in their order.
     pub fn best(
@@ -270,9 +279,7 @@ impl<'a> Planner<'a> {
         let objectives = self.objectives;
         let lends = self.sharing == Sharing::Pooled;
         for _ in 0..ROUNDS {
-            let mut found = self.search(gpus);
-            found.extend(finalists.iter().map(|layout: &Layout| self.rebalanced(layout)));
-            let Some(leader) = self.rank(found).into_iter().next() else { break };
+            let Some(leader) = self.leader(gpus, &finalists) else { break };
             let unchecked = self.unchecked(&leader);
             finalists.extend(Some(leader).filter(|leader| !finalists.contains(leader)));
             if unchecked.is_empty() {
@@ -283,6 +290,17 @@ impl<'a> Planner<'a> {
             let trials = Vec::from_iter(unchecked.into_iter().filter_map(trial));
             let ratios = run(&trials)?;
             self.corrections.extend(trials.into_iter().map(|trial| trial.sized.cell).zip(ratios));
+        }
+        let mut replay = Replay::new(self.models.iter().map(|model| &model.load).collect(), lends);
+        let mut candidate = self.rank(finalists.clone()).into_iter().next();
+        for _ in 0..CONFIRMATIONS {
+            let Some(layout) = candidate else { break };
+            finalists.retain(|other| *other != layout);
+            finalists.push(layout.clone());
+            if replay.confirms(self, &layout)? {
+                break;
+            }
+            candidate = self.leader(gpus, &finalists);
         }
         let mut best = self.rank(finalists);
         let others = self.search(gpus);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::sized::SizedCell;
-use super::{Cell, Layout, Load, Planner};
+use super::{Cell, Layout, Load, NEAR, Planner, calibrate};
 use crate::bracket::Bracket;
 use crate::report::Violation;
 
@@ -13,6 +13,8 @@ const SECONDS: f64 = 600.0;
 const PRECISION: f64 = 1.02;
 /// A layout that fails at this part of its predicted capacity has none.
 const LOWEST: f64 = 0.01;
+/// The planner replays no group with more requests than this.
+const MAX_REQUESTS: f64 = 10_000.0;
 /// The planner takes a cell to have the speed at which it has failed, divided by this.
 const AVOIDED: f64 = 1.1;
 
@@ -70,6 +72,30 @@ impl<'a> Replay<'a> {
         // This ranks the cell below the best layout so far, so that the planner's further layouts avoid it.
         planner.ceilings.entry(sized.cell.clone()).and_modify(|ceiling| *ceiling = ceiling.min(known.failed / AVOIDED));
         Ok(known)
+    }
+
+    /// Whether the groups that may limit `layout` carry its predicted capacity. The planner avoids one that does not.
+    ///
+    /// A trial has only the busiest stretch of the load. A group's quietest model has few requests in it, and the burst that
+    /// decides that model's percentiles may lie elsewhere.
+    pub(super) fn confirms(&mut self, planner: &mut Planner<'_>, layout: &Layout) -> Result<bool, Violation> {
+        let speed = planner.capacity_of(layout);
+        let span = self.loads[0].span;
+        if span <= calibrate::SECONDS * speed {
+            return Ok(true);
+        }
+        for cell in layout.iter().filter(|cell| matches!(cell, Cell::Group(_))) {
+            let requests_s: f64 = cell.models().iter().map(|model| self.loads[*model].requests_s()).sum();
+            let is_small = requests_s * span.max(SECONDS * speed) <= MAX_REQUESTS;
+            if is_small
+                && planner.capacity(cell) <= NEAR * speed
+                && let Some(sized) = planner.sized(cell)
+                && self.run(planner, &sized, speed)?.passed < speed
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// The capacity is 0 unless it is at least `least`. Only the cell that is expected to be weakest is searched upwards.
