@@ -44,6 +44,8 @@ fn a_hosted_tool_is_left_out_only_if_the_model_has_another() {
     let with_servers = json!({"messages": [user("a")], "max_tokens": 9, "mcp_servers": [{"type": "url"}]});
     assert!(refusal(&model, MESSAGES, with_servers).contains("mcp_servers because"));
 
+    assert_eq!(refusal(&model, CHAT, json!({"messages": [user("a")], "web_search_options": {}})), "web_search_options");
+
     let search = json!({"type": "web_search"});
     let read = json!({"type": "function", "name": "read"});
     model.post(RESPONSES, json!({"input": "a", "tools": [read, search]}));
@@ -175,7 +177,7 @@ fn with_tools_and_a_format_the_model_calls_or_replies_as_it_intends() {
             ("", false, 2),
             (&long, false, 2),
             (&format!("{}{CALL}", if thought.is_empty() { " ".repeat(64) } else { long.clone() }), false, 2),
-            (&format!("Let me look. {CALL}"), true, 2),
+            (&format!("Let me look.{CALL}"), true, 1),
             (CALL, true, 1),
         ] {
             let (server, prompts) = model_that_writes(format!("{thought}{free}"));
@@ -187,7 +189,7 @@ fn with_tools_and_a_format_the_model_calls_or_replies_as_it_intends() {
             let output = if is_call { CALL } else { "{\"mass\": 56}" };
             let generated = response["usage"]["completion_tokens"].as_u64().unwrap() as usize;
             let discarded = generated - thought.len() - output.len();
-            assert!(discarded <= free.len().min(64) && (discarded > 0) == (runs == 2 && !free.is_empty()), "{free}");
+            assert!(discarded <= free.len().min(64) && (discarded == 0) == ["", CALL].contains(&free), "{free}");
             let prompts = prompts.lock().unwrap().clone();
             assert_eq!(prompts[1..], vec![format!("{}{thought}", prompts[0]); runs - 1], "{free}");
         }

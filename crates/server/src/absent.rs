@@ -6,7 +6,7 @@ use axum::http::{StatusCode, header};
 use super::error::ApiError;
 
 /// Routes, each with those below it, and the advice for them.
-pub const ABSENT_ROUTES: [(&[&str], &str); 12] = [
+pub const ABSENT_ROUTES: [(&[&str], &str); 14] = [
     (&["/v1/batches", "/v1/files", "/v1/uploads", "/v1/messages/batches"], "run `distkv batch` on a file of requests"),
     (&["/v1/chat/completions/batch"], "send the chats as concurrent requests"),
     (&["/pooling", "/v2/embed", "/generative_scoring"], "use `/v1/embeddings`, `/classify` or `/v1/score`"),
@@ -22,9 +22,11 @@ pub const ABSENT_ROUTES: [(&[&str], &str); 12] = [
         "keep the items in the client, or use `previous_response_id`",
     ),
     (&["/v1/audio", "/v1/images", "/v1/videos"], "use a server for such models"),
+    (&["/v1/vector_stores", "/v1/containers"], "run such tools in the client"),
+    (&["/v1/fine_tuning", "/v1/evals"], "point a trainer or an evaluation harness at this server"),
     (&["/v1/moderations"], "use `/classify` with a classifier"),
-    (&["/generate", "/invocations"], "use `/v1/completions` or `/v1/chat/completions`"),
-    (&["/ping", "/load", "/server_info"], "use `/health`, `/metrics` or `/cluster`"),
+    (&["/generate", "/invocations", "/v1/complete"], "use `/v1/completions` or `/v1/chat/completions`"),
+    (&["/ping", "/load"], "use `/health`, `/metrics` or `/cluster`"),
 ];
 
 /// `None` unless the request is for one of these routes, or for a WebSocket.

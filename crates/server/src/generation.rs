@@ -219,15 +219,16 @@ impl<'a> Generation<'a> {
 
     async fn read_intent(&mut self, output: RunnerOutput<Detail>) -> Result<(), ApiError> {
         let mut reader = self.intent.take().expect("the intent is not known yet");
-        let outputs = match reader.read(output).map_err(|error| ApiError::internal(format!("{error:#}")))? {
+        let verdict = reader.read(output).map_err(|error| ApiError::internal(format!("{error:#}")))?;
+        self.discarded = reader.discarded;
+        self.newly_discarded = reader.discarded;
+        let outputs = match verdict {
             IntentVerdict::Undecided(outputs) => {
                 self.intent = Some(reader);
                 outputs
             }
             IntentVerdict::Settled(outputs) => outputs,
             IntentVerdict::Restart(intent, outputs) => {
-                self.discarded = reader.discarded();
-                self.newly_discarded = self.discarded;
                 let (work, max_tokens) = reader.continuation(intent);
                 self.source.replace(work, max_tokens).await?;
                 outputs

@@ -1,9 +1,10 @@
 //! Finds out whether a model that has both tools and a structured output wants to call a tool or to reply.
 //!
 //! A grammar that allows a call or the structured output cannot tell. The model does not see the schema, so it would begin a
-//! sentence, and the grammar would pick the likelier of two unlikely tokens. The model therefore first writes freely. A
-//! call passes as it is. Text is withheld until a call follows or it is clearly a reply, and is then discarded. The choice
-//! continues from the end of its reasoning, under a grammar for only a call or only the structured output.
+//! sentence, and the grammar would pick the likelier of two unlikely tokens. The model therefore first writes freely. Its text
+//! is withheld until a call follows or it is clearly a reply, and is then discarded. A call passes as it is. For a reply,
+//! the choice continues from the end of its reasoning, under the grammar of the structured output. It continues likewise
+//! for a call whose tokens cannot be separated from the text.
 
 use distkv_cluster::dispatch::message::RunnerOutput;
 use distkv_engine::engine::FinishReason;
@@ -64,6 +65,11 @@ pub(super) struct IntentReader<'a> {
     shared_detail: Option<Detail>,
     held: Vec<Output>,
     tokens_after_preamble: usize,
+    /// The outputs in `held` up to the latest text, and what the model has written since.
+    introduction: usize,
+    after_introduction: String,
+    /// The tokens that the client will not get.
+    pub discarded: usize,
     has_text: bool,
     /// Only whitespace has followed the preamble.
     is_blank: bool,
@@ -75,12 +81,15 @@ impl<'a> IntentReader<'a> {
             model,
             stream: model.stream(false),
             splitter: ReasoningSplitter::new(Some(&setup.format)),
-            parser: OutputParser::new(&ParserConfig { reasoning_mode: ReasoningMode::Never, ..setup.format.clone() }),
+            parser: parser_after_reasoning(&setup.format),
             preamble: String::new(),
             passed: Vec::new(),
             rest_of_preamble: String::new(),
             held: Vec::new(),
             tokens_after_preamble: 0,
+            introduction: 0,
+            after_introduction: String::new(),
+            discarded: 0,
             shared_detail: None,
             has_text: false,
             is_blank: true,
@@ -118,6 +127,11 @@ impl<'a> IntentReader<'a> {
         self.is_blank &= text.trim().is_empty();
         self.tokens_after_preamble += usize::from(!self.splitter.is_reasoning());
         let parts = self.parser.push(&text);
+        self.after_introduction += &text;
+        if matches!(parts.last(), Some(Part::Text(_))) {
+            self.introduction = self.held.len();
+            self.after_introduction.clear();
+        }
         // Otherwise the parser is reading the head of a call.
         let is_long = (self.has_text || self.is_blank) && self.tokens_after_preamble >= MAX_INTRODUCTION_TOKENS;
         self.decide(&parts, is_long)
@@ -138,7 +152,7 @@ impl<'a> IntentReader<'a> {
     fn decide(&mut self, parts: &[Part], is_reply_otherwise: bool) -> anyhow::Result<IntentVerdict> {
         for part in parts {
             match part {
-                Part::ToolCall(_) if self.has_text => return self.restart(Intent::Call),
+                Part::ToolCall(_) if self.has_text => return self.drop_introduction(),
                 Part::ToolCall(_) => return Ok(IntentVerdict::Settled(self.release())),
                 Part::Text(text) if !self.has_text && text.trim_start().starts_with(['{', '[', '`']) => {
                     return self.restart(Intent::Reply);
@@ -150,6 +164,18 @@ impl<'a> IntentReader<'a> {
         if is_reply_otherwise { self.restart(Intent::Reply) } else { Ok(IntentVerdict::Undecided(Vec::new())) }
     }
 
+    fn drop_introduction(&mut self) -> anyhow::Result<IntentVerdict> {
+        let alone = parser_after_reasoning(&self.setup.format).push(&self.after_introduction);
+        let is_separate = matches!(alone.first(), Some(Part::ToolCall(_))) && self.rest_of_preamble.is_empty();
+        // The routed experts are those of all tokens that have been computed.
+        if !is_separate || self.setup.work.sampling.routing_from.is_some() {
+            return self.restart(Intent::Call);
+        }
+        let is_token = |output: &mut Output| matches!(output, Output::Token { .. });
+        self.discarded = self.held.extract_if(..self.introduction, is_token).count();
+        Ok(IntentVerdict::Settled(self.release()))
+    }
+
     fn release(&mut self) -> Vec<Output> {
         let id = |output: &Output| if let Output::Token { id, .. } = output { Some(*id) } else { None };
         self.passed.extend(self.held.iter().filter_map(id));
@@ -157,15 +183,11 @@ impl<'a> IntentReader<'a> {
     }
 
     fn restart(&mut self, intent: Intent) -> anyhow::Result<IntentVerdict> {
+        self.discarded = self.tokens_after_preamble;
         let rest = self.rest_of_preamble.trim_end();
         let tokens = if rest.is_empty() { Vec::new() } else { self.model.encode(rest, false)? };
         self.held = tokens.into_iter().map(|id| Output::Token { id, detail: self.shared_detail.clone() }).collect();
         Ok(IntentVerdict::Restart(intent, self.release()))
-    }
-
-    /// The tokens that a restart discards.
-    pub fn discarded(&self) -> usize {
-        self.tokens_after_preamble
     }
 
     /// The work that replaces the choice's, and its `max_tokens`.
@@ -179,4 +201,8 @@ impl<'a> IntentReader<'a> {
         sampling.rules = sampling.rules.take().map(|rules| TokenRules { reasoning: None, ..*rules }.into());
         (work, max_tokens.saturating_sub(self.passed.len()).max(1))
     }
+}
+
+fn parser_after_reasoning(format: &ParserConfig) -> OutputParser {
+    OutputParser::new(&ParserConfig { reasoning_mode: ReasoningMode::Never, ..format.clone() })
 }

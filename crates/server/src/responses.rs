@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Extension, Path, State};
+use axum::extract::{Extension, Path, Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use distkv_node::keys::Caller;
@@ -129,7 +129,11 @@ pub(super) async fn get(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
+    Query(query): Query<BTreeMap<String, String>>,
 ) -> Result<Response, ApiError> {
+    if query.get("stream").is_some_and(|stream| stream == "true") {
+        return Err(ApiError::unsupported("stream", "the events of a response are not stored"));
+    }
     let Some((_, StoreReply::Found(body))) =
         (ResponseStores { state, caller }).find(&id, StoreCall::Get(id.clone())).await?
     else {

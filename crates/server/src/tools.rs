@@ -94,9 +94,9 @@ impl ToolChoice {
         };
         let names = listed.iter().enumerate().map(name).collect::<Result<_, _>>()?;
         match &allowed["mode"] {
+            mode if mode == "none" || listed.is_empty() && mode != "required" => Ok(Self::None),
             mode if mode.is_null() || mode == "auto" => Ok(Self::Allowed { names, is_required: false }),
             mode if mode == "required" => Ok(Self::Allowed { names, is_required: true }),
-            mode if mode == "none" => Ok(Self::Allowed { names: BTreeSet::new(), is_required: false }),
             mode => Err(type_error(&format!("{field}.mode"), "auto, none or required", mode)),
         }
     }

@@ -62,7 +62,8 @@ pub(super) const GENERATION: &[Unsupported] = &[
         &["function_call", "functions"],
         "it is deprecated; use tools and tool_choice",
     ),
-    unless(is_empty, &["web_search_options"], "web search is not implemented"),
+    // An empty object turns it on.
+    unless(Value::is_null, &["web_search_options"], "web search is not implemented"),
     unless(is_empty, &["audio"], TEXT_ONLY),
     unless(|it| it.as_array().is_some_and(|modes| modes.iter().all(|mode| mode == "text")), &["modalities"], TEXT_ONLY),
     unless(is_empty, &["stop_regex"], "the output stops only at strings and tokens; use stop"),

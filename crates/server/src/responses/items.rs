@@ -4,7 +4,7 @@ use distkv_text::parser::ToolCallFormat;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::built_in::BuiltInCall;
+use super::built_in::{BuiltIn, BuiltInCall};
 use super::tools::{Declared, ToolKind, Toolbox, custom_input};
 use crate::arrival::ResponseOrigin;
 use crate::blocks::{BlockChange, BlockKind, ContentBlock};
@@ -252,7 +252,13 @@ impl Items {
     }
 
     fn stop(&mut self, output_index: usize, block: &ContentBlock, events: &mut Events) {
-        self.all[output_index].status = if self.truncated { "incomplete" } else { "completed" };
+        let item = &mut self.all[output_index];
+        item.status = match item.call.as_ref().map(|call| call.tool.kind) {
+            _ if !self.truncated => "completed",
+            // The API has no other status for it.
+            Some(ToolKind::BuiltIn(BuiltIn::ApplyPatch)) => "in_progress",
+            _ => "incomplete",
+        };
         let item = &self.all[output_index];
         let writer = self.logprobs.as_ref();
         let text = Some(block.content.as_str());

@@ -179,7 +179,7 @@ impl ToolReader {
         let (grammar, grammar_text) = grammar.unzip();
         let built_in = if let ToolKind::BuiltIn(built_in) = declared.kind { Some(built_in) } else { None };
         let own_text = built_in.map(BuiltIn::description).or(tool["description"].as_str());
-        let paragraphs = [introduction, own_text.map(str::to_owned), grammar_text];
+        let paragraphs = [introduction, own_text.map(str::to_owned), grammar_text, skills(tool)];
         let description: Vec<String> = paragraphs.into_iter().flatten().collect();
         let parameters = match declared.kind {
             ToolKind::Custom => {
@@ -221,6 +221,12 @@ impl ToolReader {
         self.toolbox.0.insert(name, declared);
         Ok(function)
     }
+}
+
+/// A paragraph that tells the model about the skills of a local shell.
+fn skills(tool: &Value) -> Option<String> {
+    let skills = tool["environment"]["skills"].as_array().filter(|skills| !skills.is_empty())?;
+    Some(format!("Before you use one of these skills, read the file SKILL.md in its path: {}", json!(skills)))
 }
 
 fn is_client_search(tool: &Value) -> bool {

@@ -180,7 +180,7 @@ impl Executor for Worker {
         let local = start + launches.duration(cost) + logits + overhead + std::mem::take(&mut self.lent_time);
         self.device_steps = self.device.begin_step(local, Some(launches));
         self.steps += 1;
-        self.busy += (local - start);
+        self.busy += local - start;
         self.rows += batch.tokens.len() as u64;
         let number = self.steps;
         if self.debtor.awaits() {

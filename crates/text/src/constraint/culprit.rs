@@ -52,7 +52,8 @@ fn path_in(schema: &Value, problem: &str) -> Option<String> {
 fn is_meant(keyword: &str, value: &Value, problem: &str) -> bool {
     match (keyword, value) {
         ("pattern", Value::String(pattern)) => {
-            problem.contains("regex") && Parser::new().parse(&regex_to_lark(pattern, "dw")).is_err()
+            let is_invalid = || Parser::new().parse(&regex_to_lark(pattern, "dw")).is_err();
+            problem.contains("regex") && (pattern.contains(r"\b") || is_invalid())
         }
         ("oneOf", Value::Array(branches)) => problem.starts_with("`oneOf`") && may_overlap(branches),
         ("uniqueItems", Value::Bool(false)) => false,

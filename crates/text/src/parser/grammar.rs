@@ -22,7 +22,9 @@ impl ToolCallFormat {
             return None;
         }
         let root = schema::rewritten(&tool.parameters);
-        rules::unenforced_in_list(&root).or_else(|| has_tags.then(|| rules::unenforced_between_tags(&root))?)
+        rules::unenforced_in_list(&root)
+            .or_else(|| rules::unwritable_name(&root, has_tags))
+            .or_else(|| has_tags.then(|| rules::unenforced_between_tags(&root))?)
     }
 
     /// Lark rules in which `answer` matches free text that may contain tool calls.

@@ -113,6 +113,16 @@ fn a_constrained_string_may_have_tags_but_cannot_end_too_early() {
 }
 
 #[test]
+fn a_name_with_a_colon_is_quoted_or_refused() {
+    let tools: Arc<[Tool]> = [strict(json!({"type": "object", "properties": {"a:b": {"const": 1}}}))].into();
+    let config = ParserConfig { tools: tools.clone(), ..config_for(F::Gemma) };
+    let calls = ["{\"a:b\":1}", "{a:b:1}"].map(|arguments| format!("<|tool_call>call:f{arguments}<tool_call|>"));
+    assert_eq!(Grammars::with_control_token(None).accepts(&config, None, [&calls[0], &calls[1]]), [true, false]);
+    check(&config, &calls[0], "", "", &[("f", json!({"a:b": 1}))]);
+    assert_eq!([F::Tagged, F::Python].map(|it| it.unenforced(&tools[0])), [None, Some(".properties.a:b".into())]);
+}
+
+#[test]
 fn formats_hold() {
     let case = |format: &str, valid: &[&str], invalid: &[&str]| {
         (json!({"type": "string", "format": format}), json!(valid), json!(invalid))
@@ -160,6 +170,7 @@ fn a_refusal_has_the_path_of_its_keyword() {
     let overlapping = json!({"oneOf": [{"type": "number"}, {"type": "integer"}]});
     for (argument, path) in [
         (json!({"type": "string", "pattern": "a(?!b)"}), ".pattern"),
+        (json!({"type": "string", "pattern": r"^a\bb$"}), ".pattern"),
         (json!({"type": "array", "uniqueItems": true}), ".uniqueItems"),
         (json!({"anyOf": [{"type": "null"}, {"type": "integer", "not": {"const": 1}}]}), ".anyOf[1].not"),
         (json!({"type": "array", "items": overlapping}), ".items.oneOf"),

@@ -99,7 +99,7 @@ impl<'a> GrammarBuilder<'a> {
         match kind.as_str() {
             Some("string") if strings::unenforced(schema).is_none() => self.string(schema),
             Some("array") if has_only(schema, &OF_ARRAY) && !schema["items"].is_array() => self.array(schema),
-            Some("object") if has_only(schema, &OF_OBJECT) && schema.get("properties").is_some() => self.object(schema),
+            Some("object") if has_only(schema, &OF_OBJECT) && has_bare_keys(schema) => self.object(schema),
             _ => {
                 let mut typed = schema.clone();
                 typed["type"] = kind.clone();
@@ -140,6 +140,10 @@ impl<'a> GrammarBuilder<'a> {
         self.rules += &more;
         format!("\"{{\" {list} \"}}\"")
     }
+}
+
+fn has_bare_keys(object: &Value) -> bool {
+    object.get("properties").is_some() && rules::properties(object).iter().all(|(name, ..)| rules::is_bare_key(name))
 }
 
 fn has_only(schema: &Value, keywords: &[&str]) -> bool {

@@ -186,6 +186,19 @@ fn tagged_value(rule: &str, root: &Value, value: &Value, tags: &Tags<'_>) -> Str
     format!("{rule}: {rule}-text{json}\n{text}\n{name}: ({terminal}) {end_text}\n")
 }
 
+/// False if the parser of Python's and Gemma's arguments would read another name, were this one written without quotes.
+pub(super) fn is_bare_key(name: &str) -> bool {
+    !name.is_empty() && name.trim() == name && !name.contains([':', '=', ',', '{', '}', '(', ')', '<', '"', '\'', '\n'])
+}
+
+/// The path of an argument whose name cannot be written between tags or, without `has_tags`, in Python.
+pub(in super::super) fn unwritable_name(root: &Value, has_tags: bool) -> Option<String> {
+    let fits_tag = |name: &str| !name.is_empty() && name.trim() == name && !name.contains(['<', '>', '"', '\n']);
+    let mut names = properties(arguments_of(root)).into_iter().map(|(name, ..)| name);
+    let name = names.find(|name| if has_tags { !fits_tag(name) } else { !is_bare_key(name) })?;
+    Some(format!(".properties.{name}"))
+}
+
 /// The path of a keyword that relates a tool's arguments to each other. A list of arguments cannot enforce that.
 pub(in super::super) fn unenforced_in_list(root: &Value) -> Option<String> {
     const RELATIONS: [&str; 7] =

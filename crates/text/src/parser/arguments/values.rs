@@ -18,7 +18,7 @@ impl Tool {
 pub(super) struct Parameter {
     /// The alternatives of its schema, with only their types, choices and bounds.
     schemas: Vec<Value>,
-    /// The model has said that it is a string, and the schema allows that.
+    /// The model has said that it is a string, and the schema allows any string.
     is_string: bool,
 }
 
@@ -31,10 +31,12 @@ impl Parameter {
                 .filter_map(|key| Some((key, schema.get(key)?.clone())));
             Value::from_iter(kept)
         };
-        let schemas = Vec::from_iter(
-            schema::alternatives(root, &rules::arguments_of(root)["properties"][key]).into_iter().map(reduced),
-        );
-        Self { is_string: is_string && schemas.iter().any(|schema| schema::allows_type(schema, "string")), schemas }
+        let alternatives = schema::alternatives(root, &rules::arguments_of(root)["properties"][key]);
+        let takes_any_text = |schema: &&Value| {
+            schema::allows_type(schema, "string") && schema::assertions(schema).all(|keyword| keyword == "type")
+        };
+        let is_string = is_string && alternatives.iter().any(takes_any_text);
+        Self { is_string, schemas: alternatives.into_iter().map(reduced).collect() }
     }
 
     fn allows(&self, value: &Value) -> bool {
@@ -91,6 +93,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_value_that_is_marked_as_a_string_stays_one_only_if_that_is_valid() {
+        for (schema, expected) in
+            [(json!({"type": ["string", "integer"]}), json!("1")), (json!({"enum": ["a", 1]}), json!(1))]
+        {
+            let tool = Tool { parameters: json!({"properties": {"a": schema}}), ..Tool::default() };
+            assert_eq!(Parameter::of(Some(&tool), "a", true).typed("1"), expected);
+        }
+    }
 
     #[test]
     fn values_are_typed_through_unions_and_references() {
