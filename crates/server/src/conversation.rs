@@ -34,7 +34,7 @@ use super::tools::Tools;
 use crate::error::prompt_error;
 
 /// What each API has its own fields for.
-pub(super) struct ChatInput<'a> {
+pub(super) struct GivenChat<'a> {
     /// The request field that holds the messages.
     pub field: &'static str,
     pub messages: Vec<GivenMessage<'a>>,
@@ -52,7 +52,7 @@ pub(super) struct ReasoningRequest<'a> {
     pub is_enabled: Option<bool>,
 }
 
-impl<'a> ChatInput<'a> {
+impl<'a> GivenChat<'a> {
     pub fn new(field: &'static str, messages: Vec<GivenMessage<'a>>, text: &dyn TextModel) -> Self {
         Self {
             field,
@@ -100,12 +100,12 @@ pub(super) struct Conversation {
 
 impl Conversation {
     pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: RequestPolicy) -> Result<Self, ApiError> {
-        Self::new(ChatInput::read(fields, text, policy)?, fields, text)
+        Self::new(GivenChat::read(fields, text, policy)?, fields, text)
     }
 
     /// `fields` has the options for chat templates, which all APIs share.
-    pub(super) fn new(input: ChatInput<'_>, fields: &Fields, text: &dyn TextModel) -> Result<Self, ApiError> {
-        let ChatInput { field, messages, mut images, mut tools, is_continued, reasoning } = input;
+    pub(super) fn new(input: GivenChat<'_>, fields: &Fields, text: &dyn TextModel) -> Result<Self, ApiError> {
+        let GivenChat { field, messages, mut images, mut tools, is_continued, reasoning } = input;
         if messages.is_empty() {
             return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one message")));
         }

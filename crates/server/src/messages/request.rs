@@ -9,7 +9,7 @@ use crate::chat::ChatRequest;
 use crate::constraint::StructuredOutput;
 use crate::conversation::content::{self, Media};
 use crate::conversation::images::Attachments;
-use crate::conversation::{ChatInput, Conversation, GivenMessage, ReasoningRequest};
+use crate::conversation::{Conversation, GivenChat, GivenMessage, ReasoningRequest};
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
 use crate::request::{GenerationOptions, OwnFields};
@@ -47,7 +47,7 @@ pub(super) fn conversation(fields: &Fields, model: &Model) -> Result<Conversatio
     let is_of_model = |last: &GivenMessage<'_>| last.value["role"] == "assistant" && last.value["tool_calls"].is_null();
     let ends_with_model = !names_ending && messages.last().is_some_and(is_of_model);
     let blank = messages.pop_if(|last| ends_with_model && is_blank(&last.value["content"]));
-    let input = ChatInput {
+    let input = GivenChat {
         field: "messages",
         messages,
         images,

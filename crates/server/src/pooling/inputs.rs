@@ -11,7 +11,7 @@ use super::check_count;
 use super::tokens::{InputSource, Tokenizing};
 use crate::completions::read_inputs;
 use crate::conversation::images::Attachments;
-use crate::conversation::{ChatInput, Conversation};
+use crate::conversation::{Conversation, GivenChat};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::offload::for_client;
@@ -78,7 +78,7 @@ fn read_conversations(
         chat.insert("messages".into(), messages.clone());
         let chat = fields.translated(chat);
         let input =
-            ChatInput { images: Attachments::new(false), ..ChatInput::read(&chat, &*model.text, model.policy)? };
+            GivenChat { images: Attachments::new(false), ..GivenChat::read(&chat, &*model.text, model.policy)? };
         Conversation::new(input, &chat, &*model.text)
     };
     all.iter().map(read).collect()

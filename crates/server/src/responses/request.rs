@@ -8,7 +8,7 @@ use super::input::ItemReader;
 use super::tools::{ToolReader, Toolbox, chosen_name};
 use crate::chat::ChatRequest;
 use crate::constraint::{self, StructuredOutput};
-use crate::conversation::{ChatInput, Conversation, ReasoningRequest};
+use crate::conversation::{Conversation, GivenChat, ReasoningRequest};
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
 use crate::request::{GenerationOptions, OwnFields};
@@ -76,11 +76,11 @@ impl<'a> ResponsesRequest<'a> {
         let ItemReader { messages, tools: ToolReader { offer, toolbox, .. } } = reader;
         // As in vLLM, the model continues a last message of its own that is unfinished.
         let is_unfinished = |item: &Value| item["status"] == "in_progress" || item["status"] == "incomplete";
-        let input = ChatInput {
+        let input = GivenChat {
             tools: Tools::new(offer, &self.tool_choice, self.parallel_tool_calls, model.policy.is_for_training)?,
             is_continued: input.last().is_some_and(|item| item["role"] == "assistant" && is_unfinished(item)),
             reasoning: ReasoningRequest { effort: self.effort, is_enabled: None },
-            ..ChatInput::new("input", messages, &*model.text)
+            ..GivenChat::new("input", messages, &*model.text)
         };
         let conversation = Conversation::new(input, self.common, &*model.text)?;
         Ok((ChatRequest { options, conversation }, toolbox))
