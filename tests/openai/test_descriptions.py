@@ -62,6 +62,10 @@ def described_by(vendor, paths):
     whole = yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     # Nothing may go to the vendor.
     whole["servers"] = [{"url": URL}]
+    if vendor == "openai":
+        # Open Responses requires these two, and they are null unless the request has them.
+        for name in ("safety_identifier", "prompt_cache_key"):
+            whole["components"]["schemas"]["ModelResponseProperties"]["properties"][name]["type"] = ["string", "null"]
     described = {}
     for ours, theirs in paths.items():
         method = "get" if ours.endswith("}") else "post"

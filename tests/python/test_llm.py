@@ -261,7 +261,7 @@ class Requests(unittest.TestCase):
             "logprob_token_ids": lambda: self.one("a", logprob_token_ids=[1]),
             "extra_args": lambda: SamplingParams(extra_args={"a": 1}),
             "best_of": lambda: SamplingParams(best_of=2),
-            "disable_any_whitespace": lambda: StructuredOutputsParams(json_object=True, disable_any_whitespace=True),
+            "whitespace_pattern": lambda: StructuredOutputsParams(json_object=True, whitespace_pattern=" "),
             "prompt_embeds": lambda: self.one({"prompt_embeds": [0.0]}),
             "audio": lambda: self.one({"prompt": "a", "multi_modal_data": {"audio": b""}}),
             "padding": lambda: self.llm.generate("a", tokenization_kwargs={"padding": True}),

@@ -44,13 +44,14 @@ fn response_matches_openais_chat_completion_object() {
             "choices": [{
                 "index": 0,
                 "message": {
-                    "role": "assistant", "content": "fine", "refusal": null, "reasoning": null, "annotations": null,
-                    "audio": null, "function_call": null,
+                    "role": "assistant", "content": "fine", "refusal": null, "reasoning": null, "annotations": [],
+                    "audio": null,
                 },
                 "logprobs": null, "finish_reason": "stop", "stop_reason": null, "token_ids": null,
                 "weight_versions": null, "routed_experts": null,
             }],
-            "prompt_token_ids": null, "prompt_logprobs": null, "prompt_text": null, "system_fingerprint": null,
+            "prompt_token_ids": null, "prompt_logprobs": null, "prompt_text": null,
+            "system_fingerprint": concat!("distkv-", env!("CARGO_PKG_VERSION")),
             "kv_transfer_params": null, "ec_transfer_params": null, "metrics": null,
             "usage": {"prompt_tokens": 19, "completion_tokens": 4, "total_tokens": 23,
                       "prompt_tokens_details": {"cached_tokens": 5}},

@@ -39,7 +39,8 @@ fn response_matches_openais_completion_object() {
                 "token_ids": null, "prompt_token_ids": null, "prompt_logprobs": null, "weight_versions": null,
                 "routed_experts": null,
             }],
-            "system_fingerprint": null, "kv_transfer_params": null, "ec_transfer_params": null, "metrics": null,
+            "system_fingerprint": concat!("distkv-", env!("CARGO_PKG_VERSION")),
+            "kv_transfer_params": null, "ec_transfer_params": null, "metrics": null,
             "usage": {"prompt_tokens": 3, "completion_tokens": 5, "total_tokens": 8,
                       "prompt_tokens_details": {"cached_tokens": 0}},
         })

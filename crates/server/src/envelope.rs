@@ -34,6 +34,8 @@ struct Body<'a, C, R> {
     created: u64,
     model: &'a str,
     service_tier: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    system_fingerprint: Option<&'static str>,
     choices: C,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Option<UsageFields>>,
@@ -111,6 +113,7 @@ impl ReplyEnvelope {
             created: self.created,
             model: &self.model,
             service_tier: self.service_tier,
+            system_fingerprint: None,
             choices,
             usage,
             rest,
@@ -125,7 +128,8 @@ impl ReplyEnvelope {
         usage: TokenUsage,
         rest: impl Serialize,
     ) -> impl Serialize {
-        self.body(object, choices, Some(Some(usage)), rest)
+        let system_fingerprint = Some(concat!("distkv-", env!("CARGO_PKG_VERSION")));
+        Body { system_fingerprint, ..self.body(object, choices, Some(Some(usage)), rest) }
     }
 
     /// Wraps a choice in a stream chunk, to which `rest` adds its fields.

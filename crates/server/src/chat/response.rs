@@ -21,9 +21,10 @@ use crate::token_details::{Both, Generated, Nulls, TokenDetails};
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 /// The fields that vLLM's replies have even if they are null.
-const REPLY_FIELDS: [&str; 5] =
-    ["system_fingerprint", "prompt_text", "kv_transfer_params", "ec_transfer_params", "metrics"];
-const MESSAGE_FIELDS: [&str; 3] = ["annotations", "audio", "function_call"];
+const REPLY_FIELDS: [&str; 4] = ["prompt_text", "kv_transfer_params", "ec_transfer_params", "metrics"];
+const MESSAGE_FIELDS: [&str; 1] = ["audio"];
+/// Trainers expect vLLM's null `function_call`, which OpenAI's schema does not allow.
+const MESSAGE_FIELDS_FOR_TRAINING: [&str; 2] = ["audio", "function_call"];
 
 #[derive(Serialize)]
 struct ChunkChoice<L> {
@@ -87,6 +88,7 @@ struct Message<N> {
     role: &'static str,
     content: Option<String>,
     refusal: (),
+    annotations: [(); 0],
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -109,6 +111,8 @@ pub(super) struct ChatFormatter {
     details: TokenDetails,
     /// Return the reasoning.
     include_reasoning: bool,
+    /// The null fields of a message.
+    message_fields: &'static [&'static str],
     parser_config: ParserConfig,
     /// One per choice of a stream.
     choices: Vec<ChoiceState>,
@@ -135,6 +139,7 @@ impl ChatFormatter {
             logprobs: LogprobWriter::new(model, options),
             details: TokenDetails::new(options.details, options.n),
             include_reasoning,
+            message_fields: if model.policy.is_for_training { &MESSAGE_FIELDS_FOR_TRAINING } else { &MESSAGE_FIELDS },
             choices: streamed.map(|_| ChoiceState { parser: OutputParser::new(parser_config), calls: 0 }).collect(),
             parser_config: parser_config.clone(),
         }
@@ -212,10 +217,11 @@ impl ChatFormatter {
             role: "assistant",
             content: Some(text).filter(|text| !has_called || !text.is_empty()),
             refusal: (),
+            annotations: [],
             reasoning: reasoning.clone(),
             reasoning_content: reasoning,
             tool_calls: calls.into_iter().map(|(name, arguments)| self.call(name, arguments)).collect(),
-            nulls: Nulls::PRESENT.of(&MESSAGE_FIELDS),
+            nulls: Nulls::PRESENT.of(self.message_fields),
         };
         WholeChoice {
             index,

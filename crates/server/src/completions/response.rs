@@ -22,7 +22,7 @@ use crate::token_names::TokenNames;
 
 const OBJECT: &str = "text_completion";
 /// The fields that vLLM's replies have even if they are null.
-const REPLY_FIELDS: [&str; 4] = ["system_fingerprint", "kv_transfer_params", "ec_transfer_params", "metrics"];
+const REPLY_FIELDS: [&str; 3] = ["kv_transfer_params", "ec_transfer_params", "metrics"];
 
 #[derive(Serialize)]
 struct Choice<'a, L, P> {
