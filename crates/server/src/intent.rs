@@ -118,6 +118,8 @@ impl<'a> IntentReader<'a> {
         let (preamble, text) = self.splitter.push(&text.unwrap_or_default());
         if text.is_empty() && !preamble.is_empty() {
             self.preamble += &preamble;
+            // The tokens of a marker have been counted while it was incomplete.
+            self.tokens_after_preamble = 0;
             return Ok(IntentVerdict::Undecided(self.release()));
         }
         if let Some(Output::Token { detail, .. }) = self.held.last().filter(|_| !preamble.is_empty()) {
