@@ -99,7 +99,7 @@ impl Fields {
         }
     }
 
-    /// Other fields for the same request, such as those of a nested object.
+    /// Reads `map`, such as a nested object, under this request's reservation and record.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
         Self { map, tokens: None, reservation: self.reservation(), record: self.record.clone(), ..*self }
     }

@@ -169,7 +169,7 @@ impl<'a> IntentReader<'a> {
     fn drop_introduction(&mut self) -> anyhow::Result<IntentVerdict> {
         let alone = parser_after_reasoning(&self.setup.format).push(&self.after_introduction);
         let is_separate = matches!(alone.first(), Some(Part::ToolCall(_))) && self.rest_of_preamble.is_empty();
-        // The routed experts are those of all tokens that have been computed.
+        // `routed_experts` has a row for every computed token, so no token can be dropped.
         if !is_separate || self.setup.work.sampling.routing_from.is_some() {
             return self.restart(Intent::Call);
         }

@@ -35,7 +35,7 @@ const MAX_STOP_TOKENS: usize = 4096;
 /// Every event of a stream repeats the response's ID.
 const MAX_ID_BYTES: usize = 1024;
 
-/// What an API calls the fields that have several names. Those of chat completions work in every API.
+/// An API's own names for two fields. Every API also accepts `max_tokens` and `stop`.
 #[derive(Clone, Copy)]
 pub(super) struct OwnFields {
     pub max_tokens: &'static str,

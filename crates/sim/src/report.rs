@@ -116,7 +116,7 @@ pub struct Report {
     pub recomputed: u64,
     /// Prompt tokens that helpers computed, including turns that a broken ring wasted.
     pub helped: u64,
-    /// Prompt logprobs that were checked, including those of retried requests.
+    /// Prompt logprobs that were checked, also for retried requests.
     pub scored: u64,
     /// Prompt logprobs that an instance computed again, after a preemption or a loss.
     pub rescored: u64,

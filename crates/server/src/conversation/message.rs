@@ -16,7 +16,7 @@ pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 /// Claude Code starts its system prompt with this line. It changes between requests and means nothing to the model.
 const BILLING_LINE: &str = "x-anthropic-billing-header:";
 
-/// A message in the form that chat templates take, which is that of chat completions.
+/// A message in the chat completions format, which chat templates take.
 pub(crate) struct GivenMessage<'a> {
     /// The request field that it comes from.
     pub field: String,

@@ -115,7 +115,7 @@ struct Item {
     id: String,
     call: Option<ItemCall>,
     status: &'static str,
-    /// Those of its text, if the request asks for logprobs.
+    /// The tokens of its text, if the request asks for logprobs.
     tokens: Vec<OutputToken>,
 }
 

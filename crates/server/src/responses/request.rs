@@ -53,7 +53,7 @@ impl<'a> ResponsesRequest<'a> {
         })
     }
 
-    /// `history` holds the items of the previous responses, and `input` those of this request.
+    /// `history` holds the previous responses' items, and `input` holds this request's items.
     pub(super) fn into_chat(
         self,
         history: &[Value],

@@ -26,7 +26,7 @@ impl Culprit {
         strict.find_map(|(index, tool)| Some(Self { tool: Some(index), path: format.unenforced(tool)? }))
     }
 
-    /// For the `problem` that the grammar of `form` and `config` has had. `None` if it is not that of one keyword.
+    /// Locates the `problem` from compiling `form` and `config`. `None` if no single keyword has caused it.
     pub fn find(form: Option<&Form>, config: &ParserConfig, problem: &Problem) -> Option<Self> {
         if let Some(culprit) = Self::of_syntax(config) {
             return Some(culprit);

@@ -301,7 +301,7 @@ pub fn fits(schema: &Value, value: &Value) -> bool {
         && holds("maxLength", length, f64::le)
 }
 
-/// True if the values of a schema are those of its choices that [fit](fits) it.
+/// True if a schema lists its values, and has no other keywords than [`fits`] checks.
 pub fn is_plain_choice(schema: &Value) -> bool {
     assertions(schema).filter(|keyword| !SIMPLE.contains(keyword)).count() == 1 && choices(schema).is_some()
 }
